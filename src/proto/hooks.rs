@@ -1,7 +1,7 @@
 //! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`, `membership`, `store`,
 //! and each calls those after it. Where a lower room has news for a higher one, it calls a hook, which holds no rule.
 
-use crate::proto::{Now, Protocol};
+use crate::proto::Protocol;
 use crate::wire::{Digests, Packet, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
@@ -23,21 +23,22 @@ pub(super) enum MemberChange {
 }
 
 impl Protocol {
-    pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange, now: Now) {
+    pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange) {
         match change {
             MemberChange::Connected => {
-                self.spreader.expect_acks_from(self.retry_wait(), &mut self.io.peer(&self.members, id), now);
+                let retry = self.retry_wait();
+                self.spreader.expect_acks_from(&mut self.cx, retry, id);
             }
             MemberChange::Introduced { is_new } => {
-                self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, id, now);
-                self.lists.advertise_to(&mut self.io, &self.members, id);
-                self.sync_on_connection(id, is_new, now);
+                self.sync_state.purge_withdrawn(&mut self.cx, &self.store, id);
+                self.lists.advertise_to(&mut self.cx, id);
+                self.sync_on_connection(id, is_new);
             }
             MemberChange::Disconnected => {
                 self.lose_exchanges_with(id);
-                self.spreader.hurry_handoffs_to(&mut self.io, id, now);
+                self.spreader.hurry_handoffs_to(&mut self.cx, id);
             }
-            MemberChange::Returned => self.begin_exchange(id, now),
+            MemberChange::Returned => self.begin_exchange(id),
             MemberChange::EpochWithdrawn => self.gossip.forget(id),
             MemberChange::Removed => {
                 self.spreader.forget(id);
@@ -52,19 +53,19 @@ impl Protocol {
     }
 
     /// Spreads parts to every member, in one batch.
-    pub(super) fn spread(&mut self, packet: Packet, urgent: bool, now: Now) {
+    pub(super) fn spread(&mut self, packet: Packet, urgent: bool) {
         self.spreader.queue(packet, urgent);
-        self.plan_flush(now);
+        self.plan_flush();
     }
 
     /// Spreads this node's writes with the next batch.
-    pub(super) fn flush_soon(&mut self, now: Now) {
-        self.plan_flush(now);
+    pub(super) fn flush_soon(&mut self) {
+        self.plan_flush();
     }
 
     /// Spreads all that waits without the pause between batches, because the node is leaving.
-    pub(super) fn flush_now(&mut self, now: Now) {
-        self.flush(now);
+    pub(super) fn flush_now(&mut self) {
+        self.flush();
     }
 
     /// Whether anything waits to be signed, sent or acknowledged.
@@ -73,13 +74,13 @@ impl Protocol {
     }
 
     /// Asks for an exchange with a peer ahead of schedule.
-    pub(super) fn sync_early(&mut self, peer: &NodeId, now: Now) {
-        self.begin_early_exchange(peer, now);
+    pub(super) fn sync_early(&mut self, peer: &NodeId) {
+        self.begin_early_exchange(peer);
     }
 
     /// Passes on the digests of a ping or ack.
-    pub(super) fn on_digests(&mut self, peer: &NodeId, theirs: &Digests, now: Now) {
-        self.sync_if_digests_differ(peer, theirs, now);
+    pub(super) fn on_digests(&mut self, peer: &NodeId, theirs: &Digests) {
+        self.sync_if_digests_differ(peer, theirs);
     }
 
     /// Announces a peer's batch while the store's vector does not include it yet.
@@ -88,8 +89,8 @@ impl Protocol {
     }
 
     /// Announces that an entry of the version vector has grown.
-    pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64, now: Now) {
-        self.sync_state.note_change(now.time);
-        self.gossip.queue(of, source, epoch, now);
+    pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64) {
+        self.sync_state.note_change(self.cx.now.time);
+        self.gossip.queue(of, source, epoch, self.cx.now);
     }
 }

@@ -155,7 +155,7 @@ impl Protocol {
         if let Err(Malformed(fault)) = self.take_message(from, bytes, now) {
             let peer = from.clone();
             let code = CloseCode::PROTOCOL_VIOLATION;
-            self.io.outputs.push_back(Output::Close { peer, code, reason: fault });
+            self.cx.io.outputs.push_back(Output::Close { peer, code, reason: fault });
         }
     }
 
@@ -167,112 +167,97 @@ impl Protocol {
     /// Notes that more bytes of a long message have arrived.
     pub(crate) fn handle_part_of_message(&mut self, from: &NodeId, now: Now) {
         self.enter(now);
-        if *from != self.me && self.members.get(from).is_some() {
-            self.hear(from, now);
-            self.sync_state.note_slow_transfer(self.io.entered);
+        if *from != self.me && self.cx.members.get(from).is_some() {
+            self.hear(from);
+            self.sync_state.note_slow_transfer(self.cx.io.entered);
             self.lists.note_arriving(from, now);
         }
     }
 
     fn take_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) -> Result<(), Malformed> {
         self.enter(now);
-        self.io.counters.messages_received += 1;
-        if *from == self.me || self.members.get(from).is_none() {
-            self.io.counters.messages_from_strangers += 1;
+        self.cx.io.counters.messages_received += 1;
+        if *from == self.me || self.cx.members.get(from).is_none() {
+            self.cx.io.counters.messages_from_strangers += 1;
             return Ok(());
         }
-        let result = match message_parts(&self.config, bytes) {
+        let result = match message_parts(&self.cx.config, bytes) {
             Ok(parts) => {
-                self.hear(from, now);
-                parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
+                self.hear(from);
+                parts.into_iter().try_for_each(|part| self.handle_part(from, part))
             }
             Err(fault) => Err(fault),
         };
-        self.spreader.acknowledge(&mut self.io, &self.members, from);
+        self.spreader.acknowledge(&mut self.cx, from);
         if result.is_err() {
-            self.io.counters.malformed += 1;
+            self.cx.io.counters.malformed += 1;
         }
         result
     }
 
-    fn handle_part(&mut self, from: &NodeId, part: Part, now: Now) -> Result<(), Malformed> {
+    fn handle_part(&mut self, from: &NodeId, part: Part) -> Result<(), Malformed> {
         match part {
-            Part::Ping(ping) => self.on_ping(from, &ping, now),
-            Part::Ack(ack) => self.on_ack(from, &ack, now),
-            Part::PingReq(request) => self.on_ping_req(from, &request, now),
-            Part::Nack(nack) => self.swim.prober.on_nack(&mut self.io, from, nack),
-            Part::Reached(reached) => self.on_reached(from, reached, now),
-            Part::NeedClaim(need) => self.io.send_claim(&self.members, from, &need.node_id),
-            Part::Solicit(solicit) => self.on_solicit(from, &solicit, now),
-            Part::Spread(body) => self.on_spread(from, &body, now)?,
+            Part::Ping(ping) => self.on_ping(from, &ping),
+            Part::Ack(ack) => self.on_ack(from, &ack),
+            Part::PingReq(request) => self.on_ping_req(from, &request),
+            Part::Nack(nack) => self.swim.prober.on_nack(&mut self.cx.io, from, nack),
+            Part::Reached(reached) => self.on_reached(from, reached),
+            Part::NeedClaim(need) => self.cx.send_claim(from, &need.node_id),
+            Part::Solicit(solicit) => self.on_solicit(from, &solicit),
+            Part::Spread(body) => self.on_spread(from, &body)?,
             Part::AckLater => {}
-            Part::Took(took) => self.on_took(from, &took, now),
-            Part::News(news) => self.on_news(from, &news, now),
-            Part::Pull(pull) => self.on_pull(from, &pull, now),
+            Part::Took(took) => self.on_took(from, &took),
+            Part::News(news) => self.on_news(from, &news),
+            Part::Pull(pull) => self.on_pull(from, &pull),
             Part::AskHeld(ask) => self.on_ask_held(from, &ask),
             Part::Held(held) => self.on_poll_answer(from, held, true),
             Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
-            Part::AskHeldOf(request) => self.on_ask_held_of(from, request, now),
+            Part::AskHeldOf(request) => self.on_ask_held_of(from, request),
             Part::HeldBy(answer) => self.on_held_by(from, answer),
-            Part::NeedsHelp => self.spreader.help_requests.note(&mut self.members, from, now),
-            Part::Overrule(dots) => self.on_overrule(from, &dots, now),
-            Part::Gone => self.sync_early(from, now),
-            Part::NeedChain(need) => {
-                self.signatures.chains.on_need_chain(&mut self.io.peer(&self.members, from), need);
-            }
-            Part::Chain(chain) => self.on_chain(from, &chain, false, now),
-            Part::SeenAt(seen) => {
-                self.members.on_seen_at(&mut self.io, &mut self.swim.report_limit, from, seen, now);
-            }
+            Part::NeedsHelp => self.spreader.help_requests.note(&mut self.cx, from),
+            Part::Overrule(dots) => self.on_overrule(from, &dots),
+            Part::Gone => self.sync_early(from),
+            Part::NeedChain(need) => self.signatures.chains.on_need_chain(&mut self.cx, from, need),
+            Part::Chain(chain) => self.on_chain(from, &chain, false),
+            Part::SeenAt(seen) => self.cx.on_seen_at(&mut self.swim.report_limit, from, seen),
             Part::Synced(synced) => self.on_synced(from, synced),
-            Part::HandingOver => self.swim.distrust_port(&mut self.io, &mut self.members, from),
-            Part::Lists(heads) => {
-                self.lists.on_heads(&mut self.io.peer(&self.members, from), &*self.crypto, &heads, now)?;
-            }
-            Part::NeedList(need) => {
-                self.lists.on_need_list(&mut self.io.peer(&self.members, from), need, now);
-            }
-            Part::NeedPiece(need) => {
-                self.lists.on_need_piece(&mut self.io.peer(&self.members, from), need, now);
-            }
-            Part::ListPiece(piece) => {
-                self.lists.on_piece(&mut self.io.peer(&self.members, from), &piece, now);
-            }
-            Part::List(list) => self.lists.on_list(&mut self.io.peer(&self.members, from), list, now),
-            part => self.deliver(from, part, now),
+            Part::HandingOver => self.swim.distrust_port(&mut self.cx, from),
+            Part::Lists(heads) => self.lists.on_heads(&mut self.cx, from, &*self.crypto, &heads)?,
+            Part::NeedList(need) => self.lists.on_need_list(&mut self.cx, from, need),
+            Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.cx, from, need),
+            Part::ListPiece(piece) => self.lists.on_piece(&mut self.cx, from, &piece),
+            Part::List(list) => self.lists.on_list(&mut self.cx, from, list),
+            part => self.deliver(from, part),
         }
         Ok(())
     }
 
     /// Applies an update, whether it was relayed or sent directly.
-    pub(super) fn deliver(&mut self, from: &NodeId, part: Part, now: Now) {
+    pub(super) fn deliver(&mut self, from: &NodeId, part: Part) {
         match part {
             Part::Claim(signed) => {
-                let outcome = self.on_claim(from, &signed, ClaimOrigin::Relayed, now);
+                let outcome = self.on_claim(from, &signed, ClaimOrigin::Relayed);
                 // In a mass start of a large cluster, the claims would fill all pings for minutes.
-                let is_worth_piggybacking =
-                    self.members.is_meshed(&self.config) || self.sync_state.is_synced();
+                let is_worth_piggybacking = self.cx.is_meshed() || self.sync_state.is_synced();
                 if outcome == ClaimOutcome::News
                     && is_worth_piggybacking
-                    && let Some(body) = signed.checked_body(now)
+                    && let Some(body) = signed.checked_body(self.cx.now)
                 {
                     let signed = SignedClaim { chain: None, ..signed };
-                    self.swim.piggyback.queue(&self.members, &body.node_id, kind::CLAIM, &signed);
+                    self.swim.piggyback.queue(&self.cx.members, &body.node_id, kind::CLAIM, &signed);
                 }
             }
-            Part::Accusation(accusation) => self.on_accusation(from, &accusation, now),
+            Part::Accusation(accusation) => self.on_accusation(from, &accusation),
             Part::Records(batch) => {
-                self.take_records(from, batch, now);
+                self.take_records(from, batch);
             }
-            Part::Forget(_) if self.config.roles.is_enforcing() => {} // it has no signature
+            Part::Forget(_) if self.cx.config.roles.is_enforcing() => {} // it has no signature
             Part::Forget(forget) => {
-                self.forget_member(&forget, now);
+                self.forget_member(&forget);
             }
-            Part::Conflict(conflict) => {
-                self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, from, &conflict, now);
-            }
-            Part::PortClosed(report) => self.on_port_closed(from, &report, now),
-            Part::Unknown => self.io.counters.parts_skipped += 1,
+            Part::Conflict(conflict) => self.cx.on_conflict(&mut self.swim.report_limit, from, &conflict),
+            Part::PortClosed(report) => self.on_port_closed(from, &report),
+            Part::Unknown => self.cx.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }
     }

@@ -17,7 +17,7 @@
 //! ```
 //!
 //! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`; only `hooks` go up.
-//! Every part acts through `io`, and may read `sync_state`. The host supplies `config` (changed by `reconfigure`),
+//! Every part acts through the `Context` in `io`, and may read `sync_state`. The host supplies `config` (see `reconfigure`),
 //! `crypto` and `time`, and reads `snapshot`. `unknown_roots` handles data signed under a root
 //! that is not trusted. `role_rules` names the types that need a grant.
 
@@ -76,7 +76,7 @@ use self::{
 use crate::{EventData, EventKind, NodeId, NodeInfo, NodeStatus};
 
 // The vocabulary of all parts, which import it from here.
-use self::io::{Io, PeerIo};
+use self::io::{Io, context::Context};
 use self::membership::table::members::{Member, Members, RingPlace};
 use self::store::{Effect, EntryKey, Store, Vector, ranges::Ranges};
 use self::{sync_state::SyncState, timers::Timer};
@@ -94,12 +94,9 @@ pub(crate) const QUEUES: usize = 10;
 /// The protocol state of one node.
 #[cfg_attr(any(test, feature = "fuzzing"), derive(Clone))]
 pub(crate) struct Protocol {
-    config: ProtocolConfig,
+    cx: Context,
     me: NodeId,
     crypto: Arc<dyn CoreCrypto>,
-    io: Io,
-
-    members: Members,
     swim: Swim,
     store: Store,
     sync_state: SyncState,
@@ -137,14 +134,15 @@ impl Protocol {
             hash_key,
             index_key: (own.u64(..), own.u64(..)),
         });
+        let io = Io::new(rng, config.versions, now.time);
+        let members = Members::new(me.clone(), hash_key);
         let mut core = Self {
-            members: Members::new(me.clone(), hash_key),
+            cx: Context { io, members, config, now },
             store,
             sync_state: SyncState::new(now.time),
             retirement: Retirement::new(now),
             me,
             crypto,
-            io: Io::new(rng, config.versions, now.time),
             swim: Swim::new(hash_key, now.time),
             spreader: Spreader::default(),
             gossip: Gossip::default(),
@@ -160,15 +158,14 @@ impl Protocol {
             unknown: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
-            config,
         };
-        core.store.guard(&core.config.roles);
-        core.insert_self(now);
-        core.on_trust_changed(now);
+        core.store.guard(&core.cx.config.roles);
+        core.insert_self();
+        core.on_trust_changed();
         // Random phases keep a fleet that starts together from ticking together.
-        for (timer, interval) in core.config.ticks() {
-            let phase = core.io.jitter(interval);
-            core.io.timers.set(timer, now.time + phase);
+        for (timer, interval) in core.cx.config.ticks() {
+            let phase = core.cx.io.jitter(interval);
+            core.cx.io.timers.set(timer, now.time + phase);
         }
         core
     }
@@ -176,93 +173,86 @@ impl Protocol {
     /// Runs all timers that are due.
     pub(crate) fn handle_timeout(&mut self, now: Now) {
         self.enter(now);
-        while let Some(timer) = self.io.timers.pop_due(now.time) {
-            self.handle_timer(timer, now);
+        while let Some(timer) = self.cx.io.timers.pop_due(now.time) {
+            self.handle_timer(timer);
         }
     }
 
-    fn handle_timer(&mut self, timer: Timer, now: Now) {
+    fn handle_timer(&mut self, timer: Timer) {
         match timer {
-            Timer::Period => self.begin_period(now),
-            Timer::ExpectedPing => self.check_expected_ping(now),
-            Timer::ProbeDirect(seq) => self.ask_helpers(seq, None, now),
-            Timer::ProbeEnd(seq) => self.end_probe(seq, now),
-            Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.io, &self.members, ping),
+            Timer::Period => self.begin_period(),
+            Timer::ExpectedPing => self.check_expected_ping(),
+            Timer::ProbeDirect(seq) => self.ask_helpers(seq, None),
+            Timer::ProbeEnd(seq) => self.end_probe(seq),
+            Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.cx, ping),
             Timer::HelpEnd(ping) => self.swim.prober.end_help(ping),
-            Timer::SolicitEnd(ping) => self.end_solicited(ping, now),
-            Timer::Suspicion(id) => self.begin_check(&id, now),
-            Timer::EarlyCheck(id) => self.check_early(&id, now),
-            Timer::CheckEnd(id) => self.end_check(&id, now),
-            Timer::PortCheck(id) => self.continue_port_check(&id, now),
-            Timer::PortTest => {
-                self.swim.port_tests.test_next(
-                    &mut self.io,
-                    &self.members,
-                    &self.config,
-                    &mut self.swim.ports,
-                    now,
-                );
-            }
-            Timer::Settled(id) => self.members.forget_slow_start(&id),
-            Timer::ReportDeath(id) => self.report_death(&id, now),
-            Timer::Refute => self.refute_now(now),
-            Timer::Sign => self.retry_signing(now),
-            Timer::Dial(id) => self.dial_planned(&id, now),
-            Timer::Overlay => self.plan_overlay(now),
-            Timer::DialMissing(id) => self.dial_missing(&id, now),
-            Timer::DialAbsent => self.swim.dial_absent(&mut self.io, &self.members, &self.config, now),
-            Timer::Seed(number) => self.ask_seed(number, now),
-            Timer::Bootstrap => self.poll_synced(now),
-            Timer::HealPartition => self.heal_partition(now),
-            Timer::Announce => self.announce(now),
-            Timer::Flush => self.flush(now),
-            Timer::Handoff(number) => self.redelegate(number, now),
-            Timer::Gossip => self.gossip(now),
-            Timer::PushPull => self.push_pull(now),
+            Timer::SolicitEnd(ping) => self.end_solicited(ping),
+            Timer::Suspicion(id) => self.begin_check(&id),
+            Timer::EarlyCheck(id) => self.check_early(&id),
+            Timer::CheckEnd(id) => self.end_check(&id),
+            Timer::PortCheck(id) => self.continue_port_check(&id),
+            Timer::PortTest => self.swim.port_tests.test_next(&mut self.cx, &mut self.swim.ports),
+            Timer::Settled(id) => self.cx.members.forget_slow_start(&id),
+            Timer::ReportDeath(id) => self.report_death(&id),
+            Timer::Refute => self.refute_now(),
+            Timer::Sign => self.retry_signing(),
+            Timer::Dial(id) => self.dial_planned(&id),
+            Timer::Overlay => self.plan_overlay(),
+            Timer::DialMissing(id) => self.dial_missing(&id),
+            Timer::DialAbsent => self.swim.dial_absent(&mut self.cx),
+            Timer::Seed(number) => self.ask_seed(number),
+            Timer::Bootstrap => self.poll_synced(),
+            Timer::HealPartition => self.heal_partition(),
+            Timer::Announce => self.announce(),
+            Timer::Flush => self.flush(),
+            Timer::Handoff(number) => self.redelegate(number),
+            Timer::Gossip => self.gossip(),
+            Timer::PushPull => self.push_pull(),
             Timer::Stalled(stream) => self.give_up_stalled(stream),
             Timer::AskNext => self.ask_next(),
-            Timer::Confirm(ticket) => self.ask_again(ticket, now),
-            Timer::Leave => self.swim.leave.end(&mut self.io),
-            Timer::Expire => self.expire(now),
-            Timer::Purge => self.purge(now),
-            Timer::Deferred => self.write_deferred(now),
-            Timer::Resend => self.resend_page(now),
-            Timer::PullRenewals => self.pull_renewals(now),
-            Timer::Sweep => self.sweep(now),
-            Timer::Review => self.review_orders(now),
+            Timer::Confirm(ticket) => self.ask_again(ticket),
+            Timer::Leave => self.swim.leave.end(&mut self.cx.io),
+            Timer::Expire => self.expire(),
+            Timer::Purge => self.purge(),
+            Timer::Deferred => self.write_deferred(),
+            Timer::Resend => self.resend_page(),
+            Timer::PullRenewals => self.pull_renewals(),
+            Timer::Sweep => self.sweep(),
+            Timer::Review => self.review_orders(),
         }
     }
 
     /// Takes the result of an `Output::AskSeed`.
     pub(crate) fn seed_answered(&mut self, number: u64, answer: Answer, now: Now) {
         self.enter(now);
-        self.on_seed_answer(number, answer, now);
-        self.check_synced(now);
+        self.on_seed_answer(number, answer);
+        self.check_synced();
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        self.io.outputs.pop_front()
+        self.cx.io.outputs.pop_front()
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        self.io.timers.next()
+        self.cx.io.timers.next()
     }
 
-    fn sweep(&mut self, now: Now) {
-        self.io.timers.set(Timer::Sweep, now.time + self.config.sweep_interval());
-        self.sweep_membership(now);
+    fn sweep(&mut self) {
+        let now = self.cx.now;
+        self.cx.io.timers.set(Timer::Sweep, now.time + self.cx.config.sweep_interval());
+        self.sweep_membership();
         self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);
         self.store.collect_guarded(now);
-        self.restored.writes.note_collected(&self.store, &self.members);
-        self.retire_epochs(now);
-        self.renewal.find_outdated(&mut self.io, &self.store, &self.members, &self.config, now);
+        self.restored.writes.note_collected(&self.store, &self.cx.members);
+        self.retire_epochs();
+        self.renewal.find_outdated(&mut self.cx, &self.store);
         self.lists.sweep(now);
         self.sync.divergence.sweep(now);
-        self.sweep_guesses(now);
-        self.io.outputs.shrink_to(OUTPUTS_KEPT);
+        self.sweep_guesses();
+        self.cx.io.outputs.shrink_to(OUTPUTS_KEPT);
     }
 }
 
@@ -270,22 +260,23 @@ impl Protocol {
 impl Protocol {
     /// Notes the time of an input and detects a paused process, which must not blame peers for the silence.
     fn enter(&mut self, now: Now) {
-        let due = self.io.timers.next().map(|due| due.max(self.io.entered));
-        self.io.entered = self.io.entered.max(now.time);
+        self.cx.now = now;
+        let due = self.cx.io.timers.next().map(|due| due.max(self.cx.io.entered));
+        self.cx.io.entered = self.cx.io.entered.max(now.time);
         let late = due.map_or(Duration::ZERO, |due| now.time.since(due));
         if late > LATE {
-            self.on_late_wakeup(late, now);
+            self.on_late_wakeup(late);
         }
     }
 
     /// Emits a membership event with the member's current state.
-    fn event(&mut self, kind: EventKind, id: &NodeId, cause: &str, now: Now) {
-        if let Some(member) = self.members.get(id) {
+    fn event(&mut self, kind: EventKind, id: &NodeId, cause: &str) {
+        if let Some(member) = self.cx.members.get(id) {
             let data = EventData::Member {
-                info: Box::new(self.swim.indirect.info_of(&self.members, member)),
+                info: Box::new(self.swim.indirect.info_of(&self.cx.members, member)),
                 cause: cause.into(),
             };
-            self.io.event_data(kind, Some(id.clone()), data, now);
+            self.cx.event_data(kind, Some(id.clone()), data);
         }
     }
 }
@@ -297,50 +288,50 @@ impl Protocol {
     }
 
     pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
-        Some(self.swim.indirect.info_of(&self.members, self.members.get(id)?))
+        Some(self.swim.indirect.info_of(&self.cx.members, self.cx.members.get(id)?))
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
-        self.members.me().info()
+        self.cx.members.me().info()
     }
 
     pub(crate) fn alive(&self) -> BTreeSet<NodeId> {
-        let alive = self.members.iter().filter(|(_, member)| member.status == NodeStatus::Alive);
+        let alive = self.cx.members.iter().filter(|(_, member)| member.status == NodeStatus::Alive);
         alive.map(|(id, _)| id.clone()).collect()
     }
 
     pub(crate) fn alive_in(&self, zone: &str) -> BTreeSet<NodeId> {
-        let alive = self.members.iter().filter(|(_, member)| member.status == NodeStatus::Alive);
+        let alive = self.cx.members.iter().filter(|(_, member)| member.status == NodeStatus::Alive);
         let there = alive.filter(|(_, member)| member.body.zone.as_deref() == Some(zone));
         there.map(|(id, _)| id.clone()).collect()
     }
 
     pub(crate) fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {
-        let member = self.members.get(id)?;
-        let ago = |time: Time| self.io.entered.since(time);
+        let member = self.cx.members.get(id)?;
+        let ago = |time: Time| self.cx.io.entered.since(time);
         Some(MemberExplanation {
             cause: member.cause.to_string(),
             since: ago(member.since),
             last_heard: member.heard.map(ago),
             connected: member.linked,
             accusers: member.suspicion.iter().flat_map(|suspicion| suspicion.accusers().cloned()).collect(),
-            sees_this_node_at: self.members.seen_elsewhere_by(id),
+            sees_this_node_at: self.cx.members.seen_elsewhere_by(id),
             suspicion_ends_in: member
                 .suspicion
                 .as_ref()
-                .map(|suspicion| suspicion.ends().since(self.io.entered)),
+                .map(|suspicion| suspicion.ends().since(self.cx.io.entered)),
         })
     }
 
     pub(crate) fn counters(&self) -> ProtoCounters {
         let health_score = self.swim.health_score();
         let records_held = self.store.len();
-        ProtoCounters { health_score, records_held, ..self.io.counters.clone() }
+        ProtoCounters { health_score, records_held, ..self.cx.io.counters.clone() }
     }
 
     /// The number of records received, whether accepted or not.
     pub(crate) fn records_taken(&self) -> u64 {
-        let counters = &self.io.counters;
+        let counters = &self.cx.io.counters;
         counters.records_accepted
             + counters.records_superseded
             + counters.records_known
@@ -356,7 +347,7 @@ impl Protocol {
     /// The epoch and incarnation of each member.
     #[cfg(any(test, feature = "sim", feature = "fuzzing"))]
     pub(crate) fn lives(&self) -> impl Iterator<Item = (&NodeId, (u64, u64))> {
-        self.members.iter().map(|(id, member)| (id, (member.body.epoch, member.body.incarnation)))
+        self.cx.members.iter().map(|(id, member)| (id, (member.body.epoch, member.body.incarnation)))
     }
 
     /// The name and length of each queue that peers or time can grow.
@@ -378,7 +369,7 @@ impl Protocol {
 
     #[cfg(test)]
     pub(crate) fn version_with(&self, peer: &NodeId) -> u8 {
-        self.io.version_with(&self.members, peer)
+        self.cx.version_with(peer)
     }
 
     #[cfg(test)]

@@ -1,35 +1,35 @@
 //! Applies new settings to a running node. Its identity, address, signed types and roles stay fixed.
 
 use crate::StateType;
-use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Timer};
+use crate::proto::{Context, Now, Protocol, ProtocolConfig, Timer};
 
 impl Protocol {
     /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its end.
     pub(crate) fn set_sync(&mut self, state_type: &StateType, on: bool, now: Now) {
         self.enter(now);
         // A running exchange would mark dots as known whose records were skipped.
-        self.sync.reset_all(&mut self.io);
-        self.set_kept(state_type, on, now);
+        self.sync.reset_all(&mut self.cx.io);
+        self.set_kept(state_type, on);
         if on {
-            self.push_pull(now); // informs the peer and fetches missed records
+            self.push_pull(); // informs the peer and fetches missed records
         }
     }
 
     /// Signs the claim and the records again after a certificate change.
     pub(crate) fn on_new_certificate(&mut self, now: Now) {
         self.enter(now);
-        self.on_roots_changed(now);
-        self.re_sign_claim(now);
-        self.re_sign_records(now);
-        self.on_trust_changed(now);
+        self.on_roots_changed();
+        self.re_sign_claim();
+        self.re_sign_records();
+        self.on_trust_changed();
     }
 
     /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
     pub(crate) fn reconfigure(&mut self, new: ProtocolConfig, now: Now) {
         self.enter(now);
-        let ticks = self.config.ticks();
-        let old = self.config.clone();
-        self.config = ProtocolConfig {
+        let ticks = self.cx.config.ticks();
+        let old = self.cx.config.clone();
+        self.cx.config = ProtocolConfig {
             node_id: old.node_id,
             cluster: old.cluster,
             epoch: old.epoch,
@@ -41,46 +41,46 @@ impl Protocol {
             roles: old.roles,
             ..new
         };
-        self.store.reconfigure(self.config.tombstone_ttl, self.config.max_batch_size);
-        for ((timer, interval), (_, before)) in self.config.ticks().into_iter().zip(ticks) {
+        self.store.reconfigure(self.cx.config.tombstone_ttl, self.cx.config.max_batch_size);
+        for ((timer, interval), (_, before)) in self.cx.config.ticks().into_iter().zip(ticks) {
             if interval != before {
                 // A longer interval takes effect after the tick that is already scheduled.
-                let phase = self.io.jitter(interval);
-                self.io.timers.set_by(timer, now.time + phase);
+                let phase = self.cx.io.jitter(interval);
+                self.cx.io.timers.set_by(timer, now.time + phase);
             }
         }
-        retime_suspicions(&mut self.io, &mut self.members, &self.config, now);
+        retime_suspicions(&mut self.cx);
         if !old.port_probes {
-            for id in self.members.ids_where(|member| member.linked) {
-                self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, &id, now);
+            for id in self.cx.members.ids_where(|member| member.linked) {
+                self.swim.port_tests.plan(&mut self.cx, &id);
             }
         }
         if (old.kept_connections, old.max_connections)
-            != (self.config.kept_connections, self.config.max_connections)
+            != (self.cx.config.kept_connections, self.cx.config.max_connections)
         {
-            self.plan_overlay(now);
+            self.plan_overlay();
         }
     }
 }
 
 /// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them too.
-fn retime_suspicions(io: &mut Io, members: &mut Members, config: &ProtocolConfig, now: Now) {
-    let count = members.live();
-    for id in members.ids_where(|member| member.suspicion.is_some()) {
+fn retime_suspicions(cx: &mut Context) {
+    let count = cx.members.live();
+    for id in cx.members.ids_where(|member| member.suspicion.is_some()) {
         let mut ends = None;
-        members.note(&id, |member| {
+        cx.members.note(&id, |member| {
             if let Some(suspicion) = &mut member.suspicion {
                 let before = suspicion.ends();
-                suspicion.reconfigure(config, count);
+                suspicion.reconfigure(&cx.config, count);
                 ends = Some((before, suspicion.ends()));
             }
         });
         // A suspicion that already timed out keeps the timer for its next check.
         let timer = Timer::Suspicion(id);
         if let Some((before, ends)) = ends
-            && io.timers.at(&timer) == Some(before)
+            && cx.io.timers.at(&timer) == Some(before)
         {
-            io.timers.set(timer, ends.max(now.time));
+            cx.io.timers.set(timer, ends.max(cx.now.time));
         }
     }
 }

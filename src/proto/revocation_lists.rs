@@ -12,7 +12,7 @@ use bytes::Bytes;
 pub(crate) use super::crypto::List;
 use crate::NodeId;
 use crate::proto::membership::detection::schedule::log10_ceil;
-use crate::proto::{CoreCrypto, Io, Members, Now, Output, PeerIo, Protocol, Time};
+use crate::proto::{Context, CoreCrypto, Now, Output, Protocol, Time};
 use crate::wire::{
     ListHead, ListHeads, ListPiece, Malformed, NeedList, NeedPiece, Packet, TheList, kind, limits,
 };
@@ -101,28 +101,31 @@ pub(super) struct Lists {
 impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
-        self.on_trust_changed(now);
+        self.cx.now = now;
+        self.on_trust_changed();
         let is_news = self.lists.replace(lists);
         if is_news && !self.swim.leave.has_begun() {
-            self.lists.begin_advertising(&mut self.io, &mut self.members, now);
+            self.lists.begin_advertising(&mut self.cx);
         }
     }
 
     /// Takes the host's verdict on an `Output::List`.
     pub(crate) fn list_judged(&mut self, from: &NodeId, judged: ListVerdict, now: Now) {
+        self.cx.now = now;
         match judged {
-            ListVerdict::News => self.io.counters.lists_taken += 1,
-            ListVerdict::Known => self.io.counters.lists_known += 1,
-            ListVerdict::Bad => self.lists.distrust(&mut self.io.peer(&self.members, from), now),
+            ListVerdict::News => self.cx.io.counters.lists_taken += 1,
+            ListVerdict::Known => self.cx.io.counters.lists_known += 1,
+            ListVerdict::Bad => self.lists.distrust(&mut self.cx, from),
         }
     }
 
     /// Repeats requests and advertisements on the gossip tick, since either may be lost.
-    pub(super) fn repeat_lists(&mut self, now: Now) {
-        self.lists.ask_again(&mut self.io, &self.members, now);
+    pub(super) fn repeat_lists(&mut self) {
+        self.lists.ask_again(&mut self.cx);
         if self.lists.ticks > 0 {
             self.lists.ticks -= 1;
-            self.lists.advertise(&mut self.io, &mut self.members, self.config.gossip_fanout);
+            let fanout = self.cx.config.gossip_fanout;
+            self.lists.advertise(&mut self.cx, fanout);
         }
     }
 
@@ -142,23 +145,23 @@ impl Lists {
     }
 
     /// Sends the first advertisement, and plans its repeats.
-    fn begin_advertising(&mut self, io: &mut Io, members: &mut Members, now: Now) {
-        self.ticks = 2 * log10_ceil(members.live() + 1);
-        self.asked.retain(|_, asked| asked.is_open(now));
-        self.advertise(io, members, FIRST_FANOUT);
+    fn begin_advertising(&mut self, cx: &mut Context) {
+        self.ticks = 2 * log10_ceil(cx.members.live() + 1);
+        self.asked.retain(|_, asked| asked.is_open(cx.now));
+        self.advertise(cx, FIRST_FANOUT);
     }
 
-    fn advertise(&self, io: &mut Io, members: &mut Members, fanout: usize) {
+    fn advertise(&self, cx: &mut Context, fanout: usize) {
         let Some(heads) = self.heads() else { return };
-        for peer in members.some_alive(&mut io.rng, fanout, &BTreeSet::new()) {
-            io.send_part(members, &peer, kind::LISTS, &heads);
+        for peer in cx.members.some_alive(&mut cx.io.rng, fanout, &BTreeSet::new()) {
+            cx.send_part(&peer, kind::LISTS, &heads);
         }
     }
 
     /// Advertises the lists to a peer that has just connected.
-    pub(super) fn advertise_to(&self, io: &mut Io, members: &Members, peer: &NodeId) {
+    pub(super) fn advertise_to(&self, cx: &mut Context, peer: &NodeId) {
         if let Some(heads) = self.heads() {
-            io.send_part(members, peer, kind::LISTS, &heads);
+            cx.send_part(peer, kind::LISTS, &heads);
         }
     }
 
@@ -176,34 +179,34 @@ impl Lists {
         (!heads.is_empty()).then_some(ListHeads { heads })
     }
 
-    pub(super) fn on_need_list(&mut self, peer: &mut PeerIo<'_>, need: NeedList, now: Now) {
-        self.on_need_piece(peer, NeedPiece { issuer: need.issuer, index: 0 }, now);
+    pub(super) fn on_need_list(&mut self, cx: &mut Context, peer: &NodeId, need: NeedList) {
+        self.on_need_piece(cx, peer, NeedPiece { issuer: need.issuer, index: 0 });
     }
 
     /// Sends a piece of a long list, or all of a short one.
-    pub(super) fn on_need_piece(&mut self, peer: &mut PeerIo<'_>, need: NeedPiece, now: Now) {
+    pub(super) fn on_need_piece(&mut self, cx: &mut Context, peer: &NodeId, need: NeedPiece) {
         let NeedPiece { issuer, index } = need;
         let Some(List { age, bytes: list, .. }) = self.held.get(&issuer).cloned() else { return };
-        let key = (issuer, peer.id.clone());
+        let key = (issuer, peer.clone());
         let is_long = list.len() > limits::LIST_LEN_MAX;
         let is_repeated = self.served.get(&key).is_some_and(|(sent, piece, at)| {
-            *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
+            *sent == age && (index <= *piece || !is_long) && cx.now.time.since(*at) < SERVE_EVERY
         });
         if is_repeated {
-            peer.io.counters.lists_withheld += 1;
+            cx.io.counters.lists_withheld += 1;
             return;
         }
-        self.served.insert(key, (age.clone(), index, now.time));
+        self.served.insert(key, (age.clone(), index, cx.now.time));
         if index == 0 {
-            peer.io.counters.lists_served += 1;
+            cx.io.counters.lists_served += 1;
         }
         let mut pieces = list.chunks(PIECE_LEN);
         if !is_long {
-            peer.send_part(kind::LIST, &TheList { issuer, list });
+            cx.send_part(peer, kind::LIST, &TheList { issuer, list });
         } else if let Some(piece) = pieces.nth(index as usize) {
             let is_last = pieces.next().is_none();
             let bytes = list.slice_ref(piece);
-            peer.send_part(kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
+            cx.send_part(peer, kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
         }
     }
 }
@@ -213,10 +216,10 @@ impl Lists {
     /// Requests the advertised lists that are newer than ours.
     pub(super) fn on_heads(
         &mut self,
-        peer: &mut PeerIo<'_>,
+        cx: &mut Context,
+        peer: &NodeId,
         crypto: &dyn CoreCrypto,
         offer: &ListHeads,
-        now: Now,
     ) -> Result<(), Malformed> {
         if offer.heads.len() > ISSUERS_MAX || offer.heads.iter().any(|head| head.age.len() > AGE_LEN_MAX) {
             return Err(Malformed(
@@ -225,40 +228,41 @@ impl Lists {
         }
         for head in &offer.heads {
             if self.is_newer(head.issuer, &head.age) && crypto.trusts_issuer(head.issuer) {
-                self.request(peer, head, now);
+                self.request(cx, peer, head);
             }
         }
         Ok(())
     }
 
-    fn request(&mut self, peer: &mut PeerIo<'_>, head: &ListHead, now: Now) {
-        self.asked.retain(|_, asked| asked.is_open(now));
+    fn request(&mut self, cx: &mut Context, peer: &NodeId, head: &ListHead) {
+        self.asked.retain(|_, asked| asked.is_open(cx.now));
         // Retries run on a timer. If each advertisement renewed the request, one peer could shut out all others.
-        let is_asked = self.asked.contains_key(&(head.issuer, peer.id.clone()));
+        let is_asked = self.asked.contains_key(&(head.issuer, peer.clone()));
         let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
-            *issuer == head.issuer && now.time.since(asked.first) < WAIT
+            *issuer == head.issuer && cx.now.time.since(asked.first) < WAIT
         };
-        let is_distrusted = self.distrusted.get(peer.id).is_some_and(|at| now.time.since(*at) < DISTRUST);
+        let is_distrusted = self.distrusted.get(peer).is_some_and(|at| cx.now.time.since(*at) < DISTRUST);
         if is_distrusted || is_asked || self.asked.iter().any(is_awaited) || self.asked.len() >= ISSUERS_MAX {
             return;
         }
-        let asked = Asked::new(head.age.clone(), now);
-        self.asked.insert((head.issuer, peer.id.clone()), asked);
-        peer.send_part(kind::NEED_LIST, &NeedList { issuer: head.issuer });
+        let asked = Asked::new(head.age.clone(), cx.now);
+        self.asked.insert((head.issuer, peer.clone()), asked);
+        cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer: head.issuer });
     }
 
-    fn ask_again(&mut self, io: &mut Io, members: &Members, now: Now) {
+    fn ask_again(&mut self, cx: &mut Context) {
         for (&(issuer, ref peer), asked) in &mut self.asked {
             let is_lacking = self.held.get(&issuer).is_none_or(|held| held.age < asked.promised);
             let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
             // A second copy would only queue behind the first.
-            let is_arriving = asked.arriving.is_some_and(|at| now.time.since(at) < limits::FRAME);
-            if is_lacking && !is_arriving && asked.times < TIMES_MAX && now.time.since(asked.last) >= wait {
-                asked.last = now.time;
+            let is_arriving = asked.arriving.is_some_and(|at| cx.now.time.since(at) < limits::FRAME);
+            if is_lacking && !is_arriving && asked.times < TIMES_MAX && cx.now.time.since(asked.last) >= wait
+            {
+                asked.last = cx.now.time;
                 asked.times += 1;
                 match asked.pieces {
-                    0 => io.send_part(members, peer, kind::NEED_LIST, &NeedList { issuer }),
-                    index => io.send_part(members, peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
+                    0 => cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer }),
+                    index => cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
                 }
             }
         }
@@ -273,22 +277,21 @@ impl Lists {
     }
 
     /// Collects a requested piece, and requests the next.
-    pub(super) fn on_piece(&mut self, peer: &mut PeerIo<'_>, piece: &ListPiece, now: Now) {
+    pub(super) fn on_piece(&mut self, cx: &mut Context, peer: &NodeId, piece: &ListPiece) {
         let issuer = piece.issuer;
-        let key = (piece.issuer, peer.id.clone());
-        let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
+        let key = (piece.issuer, peer.clone());
+        let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(cx.now) && of.pieces == piece.index);
         if !is_next {
-            peer.io.counters.lists_unasked += 1;
+            cx.io.counters.lists_unasked += 1;
             return;
         }
         let Some(mut asked) = self.asked.remove(&key) else { return };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
-            self.distrust(peer, now);
+            self.distrust(cx, peer);
             return;
         }
         let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
-        let is_busy =
-            downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer.id);
+        let is_busy = downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer);
         let is_replaced = piece.age != asked.promised;
         if is_busy || is_replaced {
             // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
@@ -300,36 +303,36 @@ impl Lists {
         }
         asked.bytes.extend_from_slice(&piece.bytes);
         if piece.last || !self.is_newer(issuer, &asked.promised) {
-            self.pass_to_host(peer, issuer, asked.promised, asked.bytes.into());
+            self.pass_to_host(cx, peer, issuer, asked.promised, asked.bytes.into());
             return;
         }
         let index = piece.index + 1;
         self.asked
-            .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, now) });
-        peer.send_part(kind::NEED_PIECE, &NeedPiece { issuer, index });
+            .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, cx.now) });
+        cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
-    pub(super) fn on_list(&mut self, peer: &mut PeerIo<'_>, offer: TheList, now: Now) {
-        let asked = self.asked.remove(&(offer.issuer, peer.id.clone()));
-        let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(now)) else {
-            peer.io.counters.lists_unasked += 1;
+    pub(super) fn on_list(&mut self, cx: &mut Context, peer: &NodeId, offer: TheList) {
+        let asked = self.asked.remove(&(offer.issuer, peer.clone()));
+        let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(cx.now)) else {
+            cx.io.counters.lists_unasked += 1;
             return;
         };
         if offer.list.len() > limits::LIST_LEN_MAX {
-            self.distrust(peer, now);
+            self.distrust(cx, peer);
             return;
         }
-        self.pass_to_host(peer, offer.issuer, promised, offer.list);
+        self.pass_to_host(cx, peer, offer.issuer, promised, offer.list);
     }
 
-    fn pass_to_host(&self, peer: &mut PeerIo<'_>, issuer: u64, age: Bytes, bytes: Bytes) {
+    fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
         // Another peer may have sent it meanwhile.
         if self.is_newer(issuer, &age) {
             let list = List { issuer, age, bytes, is_alias: false };
-            peer.io.outputs.push_back(Output::List { from: peer.id.clone(), list });
+            cx.io.outputs.push_back(Output::List { from: peer.clone(), list });
         } else {
-            peer.io.counters.lists_known += 1;
+            cx.io.counters.lists_known += 1;
         }
     }
 
@@ -338,10 +341,10 @@ impl Lists {
     }
 
     /// Counts an invalid list, and stops asking its sender.
-    fn distrust(&mut self, peer: &mut PeerIo<'_>, now: Now) {
-        peer.io.counters.lists_bad += 1;
-        if peer.members.get(peer.id).is_some() {
-            self.distrusted.insert(peer.id.clone(), now.time);
+    fn distrust(&mut self, cx: &mut Context, peer: &NodeId) {
+        cx.io.counters.lists_bad += 1;
+        if cx.members.get(peer).is_some() {
+            self.distrusted.insert(peer.clone(), cx.now.time);
         }
     }
 

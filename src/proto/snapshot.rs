@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::proto::membership::table::{claims::is_future, stored_claim::chain_hash};
 use crate::proto::records::{expiry_guesses::ExpiryGuesses, roles::review_soon};
-use crate::proto::{Effect, EntryKey, Now, Protocol, ProtocolConfig, Ranges, Store, Vector};
+use crate::proto::{Context, Effect, EntryKey, Now, Protocol, Ranges, Store, Vector};
 use crate::wire::{Chain, Covers, Dots, Malformed, Packet, RecordBatch, SpentDates, codec, kind};
 use crate::{NodeId, StateType};
 
@@ -45,28 +45,27 @@ impl Refused {
     /// Merges a batch, and notes the dots that stay unknown. Returns `None` if the type is not replicated here.
     fn restore_records(
         &mut self,
+        cx: &Context,
         store: &mut Store,
         guesses: &mut ExpiryGuesses,
-        config: &ProtocolConfig,
         mut batch: RecordBatch,
         written_ms: u64,
-        now: Now,
     ) -> Option<Vec<Effect>> {
         let of = store.kept_type(&batch.state_type)?;
         let mut left: Vec<u64> = Vec::new();
-        if config.requires_signatures(of.as_str()) && !config.roles.enforces(of.as_str()) {
+        if cx.config.requires_signatures(of.as_str()) && !cx.config.roles.enforces(of.as_str()) {
             // Peers would refuse records from before the type required signatures. Orders stay, to be adopted.
             batch.records.retain(|record| {
-                let fits = !record.proof.is_empty() || batch.source == config.node_id; // signed when sent
+                let fits = !record.proof.is_empty() || batch.source == cx.config.node_id; // signed when sent
                 if !fits {
                     left.push(record.seq);
                 }
                 fits
             });
         }
-        left.extend(guesses.deduct_downtime(&of, &mut batch, written_ms, now));
+        left.extend(guesses.deduct_downtime(&of, &mut batch, written_ms, cx.now));
         let mut effects = Vec::new();
-        left.extend(store.merge(&batch, now, &mut effects).refused);
+        left.extend(store.merge(&batch, cx.now, &mut effects).refused);
         if !left.is_empty() {
             self.dots.entry(batch.entry_key()).or_default().union(&left.into_iter().collect());
         }
@@ -104,7 +103,7 @@ fn coverage(store: &Store, of: &StateType) -> Covers {
 impl Protocol {
     /// The addresses of the other live members.
     pub(crate) fn peer_addresses(&self) -> BTreeSet<SocketAddr> {
-        let live = self.members.others().filter(|(_, member)| member.is_live());
+        let live = self.cx.members.others().filter(|(_, member)| member.is_live());
         live.map(|(_, member)| member.body.address).collect()
     }
 
@@ -114,18 +113,18 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return BTreeSet::new();
         }
-        let left = self.members.others().filter(|(_, member)| member.body.left);
+        let left = self.cx.members.others().filter(|(_, member)| member.body.left);
         left.map(|(_, member)| member.body.address).collect()
     }
 
     /// The epoch and the greatest version seen.
     pub(crate) fn epoch_and_clock(&self) -> (u64, u64) {
-        (self.members.me().body.epoch, self.store.clock())
+        (self.cx.members.me().body.epoch, self.store.clock())
     }
 
     /// Hashes of the member table and the store, to detect whether a snapshot is stale.
     pub(crate) fn hashes(&self) -> (u64, u64) {
-        (self.members.hash(), self.store.digest_all(&BTreeSet::new()))
+        (self.cx.members.hash(), self.store.digest_all(&BTreeSet::new()))
     }
 
     pub(crate) fn kept_types(&self) -> Vec<StateType> {
@@ -134,7 +133,7 @@ impl Protocol {
 
     /// Encodes the next slice of a type's records.
     pub(crate) fn snapshot_slice(&self, of: &StateType, written: &mut Written, now: Now) -> Slice {
-        let bygone = self.io.counters.records_bygone;
+        let bygone = self.cx.io.counters.records_bygone;
         if *written.bygone.get_or_insert(bygone) != bygone || self.sync_state.is_purging(of) {
             return Slice::Void;
         }
@@ -146,7 +145,7 @@ impl Protocol {
             let known = self.store.ranges(of, &batch.source, batch.epoch).within(1, last);
             written.dots.entry((batch.source.clone(), batch.epoch)).or_default().union(&known);
             let chains = &self.signatures.chains;
-            chains.add_all(&self.config, &self.members, batch, &mut written.chains, &mut packet);
+            chains.add_all(&self.cx, batch, &mut written.chains, &mut packet);
             packet.push(kind::RECORDS, batch);
         }
         if more {
@@ -164,10 +163,11 @@ impl Protocol {
         let mut packet = Packet::new();
         let mut chains = BTreeSet::new();
         for batch in self.restored.guesses.lapsed(&self.store) {
-            self.signatures.chains.add_all(&self.config, &self.members, &batch, &mut chains, &mut packet);
+            self.signatures.chains.add_all(&self.cx, &batch, &mut chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
         }
-        packet.push(kind::RETIRED, &self.restored.file.retired(&self.io, &self.store, &self.sync_state, now));
+        let retired = self.restored.file.retired(&self.cx.io, &self.store, &self.sync_state, now);
+        packet.push(kind::RETIRED, &retired);
         packet.into_bytes()
     }
 
@@ -186,13 +186,13 @@ impl Protocol {
     ) -> Result<(), Malformed> {
         self.enter(now);
         // Running exchanges rely on version vectors that this makes stale.
-        self.sync.reset_all(&mut self.io);
+        self.sync.reset_all(&mut self.cx.io);
         self.restored.file.note_restored(written_ms);
         self.sync_state.note_change(now.time);
-        if self.config.roles.is_on() {
-            review_soon(&mut self.io, now); // the last review saw none of these records
+        if self.cx.config.roles.is_on() {
+            review_soon(&mut self.cx); // the last review saw none of these records
         }
-        let restored = self.restore_parts(slice, written_ms, refused, now);
+        let restored = self.restore_parts(slice, written_ms, refused);
         refused.is_incomplete |= restored.is_err();
         restored
     }
@@ -202,7 +202,6 @@ impl Protocol {
         slice: &Bytes,
         written_ms: u64,
         refused: &mut Refused,
-        now: Now,
     ) -> Result<(), Malformed> {
         let mut spent = SpentDates::default();
         for (kind, body) in codec::parts(slice)? {
@@ -211,7 +210,7 @@ impl Protocol {
                     let Chain { node_id, chain } = codec::decode(&body)?;
                     if self.crypto.has_issued(&node_id, &chain) {
                         let place = (node_id, chain_hash(&chain));
-                        self.signatures.chains.keep(&self.store, &self.members, &place, chain);
+                        self.signatures.chains.keep(&self.store, &self.cx.members, &place, chain);
                     }
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
@@ -222,7 +221,7 @@ impl Protocol {
                     let guesses = &mut self.restored.guesses;
                     let batch = codec::decode_records(&body)?;
                     if let Some(effects) =
-                        refused.restore_records(store, guesses, &self.config, batch, written_ms, now)
+                        refused.restore_records(&self.cx, store, guesses, batch, written_ms)
                     {
                         self.perform_effects(effects);
                     }
@@ -230,11 +229,13 @@ impl Protocol {
                 kind::COVERS | kind::RETIRED if refused.is_incomplete => {}
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
-                    if self.config.roles.believes(&covers) {
-                        refused.restore_covers(&mut self.store, &covers, &spent, now);
+                    if self.cx.config.roles.believes(&covers) {
+                        refused.restore_covers(&mut self.store, &covers, &spent, self.cx.now);
                     }
                 }
-                kind::RETIRED => self.restored.file.restore(&mut self.store, &codec::decode(&body)?, now),
+                kind::RETIRED => {
+                    self.restored.file.restore(&mut self.store, &codec::decode(&body)?, self.cx.now);
+                }
                 _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),
             }

@@ -109,16 +109,17 @@ impl UnknownRoots {
 impl Protocol {
     /// Forgets members that signed their leave under a removed root: new nodes cannot verify those claims, so member
     /// tables would differ. Dead members stay, since they may be alive behind a partition.
-    pub(super) fn on_roots_changed(&mut self, now: Now) {
+    pub(super) fn on_roots_changed(&mut self) {
         self.unknown = UnknownRoots::default();
         let is_lost = |id: &NodeId, hash: u64| {
-            self.members.chain(hash).is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
+            self.cx.members.chain(hash).is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
         };
         let lost = self
+            .cx
             .members
             .ids_where(|m| !m.is_live() && m.body.left && is_lost(&m.body.node_id, m.signed.chain_hash));
         for id in lost {
-            self.remove_member(&id, now);
+            self.remove_member(&id);
         }
     }
 }

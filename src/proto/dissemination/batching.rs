@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 
 use super::{BATCH_LEN, BULK_FROM, BULK_LEN, Batch, Spreader};
-use crate::proto::{Now, Protocol, Store, Time, Timer, store::SendLane};
+use crate::proto::{Protocol, Store, Time, Timer, store::SendLane};
 use crate::wire::{Packet, kind, packed};
 
 /// Consecutive updates are batched for this long: the most that batching adds to the latency of a write.
@@ -86,40 +86,41 @@ impl Spreader {
 
 impl Protocol {
     /// Flushes now, or `BATCH_TIME` after the previous flush if that was recent.
-    pub(in crate::proto) fn plan_flush(&mut self, now: Now) {
+    pub(in crate::proto) fn plan_flush(&mut self) {
+        let now = self.cx.now;
         let Spreader { batcher, handoffs, .. } = &self.spreader;
         let Some(flushed) = batcher.flushed.filter(|flushed| now.time.since(*flushed) < BATCH_TIME) else {
-            self.flush(now);
+            self.flush();
             return;
         };
-        self.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
+        self.cx.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
         if batcher.may_flush_urgent(&self.store, handoffs.len(), now.time)
-            && let Some(batch) = self.next_batch(now)
+            && let Some(batch) = self.next_batch()
         {
             self.spreader.batcher.flushed_urgent = Some(now.time);
-            self.delegate(&batch, None, None, now);
+            self.delegate(&batch, None, None);
         }
     }
 
-    pub(in crate::proto) fn flush(&mut self, now: Now) {
-        let signed = self.io.counters.records_signed;
+    pub(in crate::proto) fn flush(&mut self) {
+        let signed = self.cx.io.counters.records_signed;
         for _ in 0..FLUSH_MAX {
-            if self.io.counters.records_signed - signed > SIGNED_MAX {
+            if self.cx.io.counters.records_signed - signed > SIGNED_MAX {
                 break;
             }
             if !self.spreader.batcher.may_flush(&self.store, self.spreader.handoffs.len()) {
                 return; // the next ack flushes again
             }
             // Peers' records may have superseded all that waited.
-            let Some(batch) = self.next_batch(now) else { continue };
-            self.spreader.batcher.flushed = Some(now.time);
-            self.delegate(&batch, None, None, now);
+            let Some(batch) = self.next_batch() else { continue };
+            self.spreader.batcher.flushed = Some(self.cx.now.time);
+            self.delegate(&batch, None, None);
         }
-        self.io.timers.set_by(Timer::Flush, now.time + BATCH_TIME);
+        self.cx.io.timers.set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
     }
 
     /// Builds the next batch: membership updates first, then as many records as fit.
-    fn next_batch(&mut self, now: Now) -> Option<Arc<Batch>> {
+    fn next_batch(&mut self) -> Option<Arc<Batch>> {
         let mut payload = Packet::new();
         let mut urgent = self.spreader.batcher.take_updates(&mut payload);
         let hurries = self.store.next_lane() == Some(SendLane::Urgent);
@@ -137,17 +138,17 @@ impl Protocol {
             }
             let take = if is_bulk { Store::take_backlog } else { Store::take_unspread };
             let Some((mut batch, is_urgent)) =
-                take(&mut self.store, limit.saturating_sub(payload.len()), now)
+                take(&mut self.store, limit.saturating_sub(payload.len()), self.cx.now)
             else {
                 break;
             };
-            if !self.sign_unspread(&mut batch, is_urgent, now) {
+            if !self.sign_unspread(&mut batch, is_urgent) {
                 break; // spread once the key has signed it
             }
             urgent |= is_urgent;
             has_local_writes = true;
-            self.io.counters.records_spread += batch.records.len() as u64;
-            let may_pack = is_bulk && self.config.versions.1 >= 2;
+            self.cx.io.counters.records_spread += batch.records.len() as u64;
+            let may_pack = is_bulk && self.cx.config.versions.1 >= 2;
             let was_packed = may_pack && packed::push(&mut payload, &batch);
             if !was_packed {
                 payload.push(kind::RECORDS, &batch);
@@ -158,10 +159,10 @@ impl Protocol {
         }
         let batcher = &mut self.spreader.batcher;
         batcher.number += 1;
-        self.io.counters.batches_spread += 1;
+        self.cx.io.counters.batches_spread += 1;
         let batch = Arc::new(Batch {
             origin: self.me.clone(),
-            epoch: self.members.me().body.epoch,
+            epoch: self.cx.members.me().body.epoch,
             number: batcher.number,
             payload: payload.into_parts(),
             urgent,

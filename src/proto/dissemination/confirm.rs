@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::forwarded_polls::neighbour_to_ask;
-use crate::proto::{Io, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
+use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType};
@@ -62,15 +62,15 @@ impl Confirm {
         others.map(|(id, _)| id)
     }
 
-    fn plan_poll(&self, io: &mut Io, now: Now) {
-        io.timers.set(Timer::Confirm(self.ask.ticket), (now.time + self.wait).min(self.ends));
+    fn plan_poll(&self, cx: &mut Context) {
+        cx.io.timers.set(Timer::Confirm(self.ask.ticket), (cx.now.time + self.wait).min(self.ends));
     }
 }
 
 impl Confirms {
-    fn ask_through(&mut self, io: &mut Io, members: &Members, helper: NodeId, target: NodeId, ask: &AskHeld) {
+    fn ask_through(&mut self, cx: &mut Context, helper: NodeId, target: NodeId, ask: &AskHeld) {
         let request = AskHeldOf { target, ask: ask.clone() };
-        io.send_part(members, &helper, kind::ASK_HELD_OF, &request);
+        cx.send_part(&helper, kind::ASK_HELD_OF, &request);
         if let Some(confirm) = self.0.get_mut(&ask.ticket) {
             confirm.forwarded.insert((request.target, helper));
         }
@@ -87,9 +87,10 @@ impl Protocol {
         ticket: u64,
         now: Now,
     ) {
+        self.cx.now = now;
         let Some((source, epoch, seq, _)) = self.store.held(state_type, key) else {
             let holders = Holders { lacking: self.alive(), ..Holders::default() };
-            self.io.outputs.push_back(Output::Confirmed { ticket, holders });
+            self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });
             return;
         };
         let ask = AskHeld { ticket, state_type: state_type.into(), source, epoch, seq };
@@ -104,7 +105,7 @@ impl Protocol {
             ends: now.time + limit,
             wait: FIRST_ASK,
         };
-        confirm.plan_poll(&mut self.io, now);
+        confirm.plan_poll(&mut self.cx);
         self.confirms.0.insert(ticket, confirm);
         self.swim.overlay.hold_connections(now);
         if self.confirms.0.len() > CONFIRMS_MAX {
@@ -115,30 +116,30 @@ impl Protocol {
     }
 
     /// Polls the unconfirmed members, or ends the confirmation at its deadline.
-    pub(in crate::proto) fn ask_again(&mut self, ticket: u64, now: Now) {
+    pub(in crate::proto) fn ask_again(&mut self, ticket: u64) {
         let Some(confirm) = self.confirms.0.get_mut(&ticket) else { return };
-        if now.time >= confirm.ends {
+        if self.cx.now.time >= confirm.ends {
             self.end_confirm(ticket);
             return;
         }
         confirm.asked += 1;
         confirm.wait = backoff::doubled(confirm.wait, ASK_MAX);
-        confirm.plan_poll(&mut self.io, now);
+        confirm.plan_poll(&mut self.cx);
         let ask = confirm.ask.clone();
         let poll = confirm.asked;
         let unconfirmed = self.confirms.0[&ticket]
-            .unconfirmed(&self.members, |member| self.swim.isolation.is_doubted(member));
+            .unconfirmed(&self.cx.members, |member| self.swim.isolation.is_doubted(member));
         for node in unconfirmed.cloned().collect::<Vec<_>>() {
-            if !self.members.is_meshed(&self.config)
-                && self.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
+            if !self.cx.is_meshed()
+                && self.cx.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
             {
-                self.io.dial(&self.members, &node);
+                self.cx.dial(&node);
             }
-            self.io.send_part(&self.members, &node, kind::ASK_HELD, &ask);
+            self.cx.send_part(&node, kind::ASK_HELD, &ask);
             if let Some(helper) = self.helper_to_ask(&node, poll) {
-                self.confirms.ask_through(&mut self.io, &self.members, helper, node, &ask);
-            } else if poll == LATE_POLL && self.swim.overlay.keeps(&self.members, &self.config, &node) {
-                self.probe_silent(&node, now); // finds a helper if one is needed
+                self.confirms.ask_through(&mut self.cx, helper, node, &ask);
+            } else if poll == LATE_POLL && self.swim.overlay.keeps(&self.cx, &node) {
+                self.probe_silent(&node); // finds a helper if one is needed
             }
         }
         self.end_confirm_if_all(ticket);
@@ -146,19 +147,18 @@ impl Protocol {
 
     /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one poll.
     fn helper_to_ask(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
-        let member = self.members.get(id).filter(|member| member.is_live() && !member.is_direct())?;
+        let member = self.cx.members.get(id).filter(|member| member.is_live() && !member.is_direct())?;
         let place = RingPlace::of(member);
-        let mut helpers =
-            self.swim.indirect.helpers_into(&self.members, &self.config, std::slice::from_ref(&place));
+        let mut helpers = self.swim.indirect.helpers_into(&self.cx, std::slice::from_ref(&place));
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
-            let part = self.members.part_of(&place.zone);
-            let ring = self.members.take_ring();
-            helpers = self.swim.indirect.helpers_into(&self.members, &self.config, &ring[part]);
-            self.members.put_ring(ring);
+            let part = self.cx.members.part_of(&place.zone);
+            let ring = self.cx.members.take_ring();
+            helpers = self.swim.indirect.helpers_into(&self.cx, &ring[part]);
+            self.cx.members.put_ring(ring);
         }
         match helpers.len() {
-            0 if poll >= LATE_POLL => neighbour_to_ask(&mut self.io, &self.members, id),
+            0 if poll >= LATE_POLL => neighbour_to_ask(&mut self.cx, id),
             0 => None,
             count => Some(helpers.swap_remove((poll as usize - 1) % count)),
         }
@@ -167,17 +167,17 @@ impl Protocol {
     fn end_confirm_if_all(&mut self, ticket: u64) {
         let Some(confirm) = self.confirms.0.get(&ticket) else { return };
         let has_all =
-            confirm.unconfirmed(&self.members, |m| self.swim.isolation.is_doubted(m)).next().is_none();
+            confirm.unconfirmed(&self.cx.members, |m| self.swim.isolation.is_doubted(m)).next().is_none();
         if has_all && self.sync_state.knows_members() {
             self.end_confirm(ticket);
         }
     }
 
     fn end_confirm(&mut self, ticket: u64) {
-        self.io.timers.clear(&Timer::Confirm(ticket));
+        self.cx.io.timers.clear(&Timer::Confirm(ticket));
         let Some(mut confirm) = self.confirms.0.remove(&ticket) else { return };
         let missing =
-            confirm.unconfirmed(&self.members, |member| self.swim.isolation.is_doubted(member)).cloned();
+            confirm.unconfirmed(&self.cx.members, |member| self.swim.isolation.is_doubted(member)).cloned();
         let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
             missing.partition(|node| confirm.is_lacking(node));
         if !self.sync_state.knows_members() {
@@ -185,7 +185,7 @@ impl Protocol {
         }
         let holders =
             Holders { confirmed: confirm.reached, lacking, silent, second_hand: confirm.second_hand };
-        self.io.outputs.push_back(Output::Confirmed { ticket, holders });
+        self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });
     }
 
     pub(in crate::proto) fn on_ask_held(&mut self, from: &NodeId, ask: &AskHeld) {
@@ -195,14 +195,14 @@ impl Protocol {
             .is_some_and(|state_type| self.store.holds(&state_type, &ask.source, ask.epoch, ask.seq));
         // Older versions skip `LACKED`.
         let answer = if holds { kind::HELD } else { kind::LACKED };
-        self.io.send_part(&self.members, from, answer, &Held { ticket: ask.ticket });
+        self.cx.send_part(from, answer, &Held { ticket: ask.ticket });
     }
 
     /// Takes a member's own answer to a poll.
     pub(in crate::proto) fn on_poll_answer(&mut self, from: &NodeId, Held { ticket }: Held, holds: bool) {
         let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
             let answer = HeldBy { ticket, node_id: from.clone(), holds };
-            self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+            self.spreader.polls.pass_back(&mut self.cx, from, answer);
             return;
         };
         if holds {
@@ -217,12 +217,12 @@ impl Protocol {
     /// Takes an answer that a helper has passed on.
     pub(in crate::proto) fn on_held_by(&mut self, from: &NodeId, answer: HeldBy) {
         let Some(confirm) = self.confirms.0.get_mut(&answer.ticket) else {
-            self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+            self.spreader.polls.pass_back(&mut self.cx, from, answer);
             return;
         };
         let HeldBy { ticket, node_id, holds } = answer;
         if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {
-            self.io.counters.answers_ignored += 1;
+            self.cx.io.counters.answers_ignored += 1;
         } else if !holds {
             confirm.lacking.insert(node_id, confirm.asked);
         } else if confirm.reached.insert(node_id.clone()) {

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::NodeId;
-use crate::proto::{Io, Members, Now, Protocol, Time};
+use crate::proto::{Context, Io, Protocol, Time};
 use crate::wire::{AskHeld, AskHeldOf, HeldBy, kind};
 
 /// The first ticket of a forwarded poll. The host numbers this node's own confirmations from zero.
@@ -51,50 +51,49 @@ impl ForwardedPolls {
     }
 
     /// Passes an answer back if it belongs to a forwarded poll.
-    pub(super) fn pass_back(&mut self, io: &mut Io, members: &Members, from: &NodeId, answer: HeldBy) {
+    pub(super) fn pass_back(&mut self, cx: &mut Context, from: &NodeId, answer: HeldBy) {
         let is_awaited = |poll: &ForwardedPoll| poll.next_hop == *from && poll.target == answer.node_id;
         if self.open.get(&answer.ticket).is_some_and(is_awaited)
             && let Some(ForwardedPoll { asker, ticket, .. }) = self.open.remove(&answer.ticket)
         {
-            io.send_part(members, &asker, kind::HELD_BY, &HeldBy { ticket, ..answer });
+            cx.send_part(&asker, kind::HELD_BY, &HeldBy { ticket, ..answer });
         }
     }
 }
 
 /// A connected member of the remote zone of an unconnected member, which may be behind NAT. That neighbour forwards
 /// only to the member itself, so a poll cannot loop.
-pub(super) fn neighbour_to_ask(io: &mut Io, members: &Members, id: &NodeId) -> Option<NodeId> {
-    let member = members.get(id).filter(|m| !m.is_direct() && m.body.zone != members.me().body.zone)?;
-    let neighbours = members.ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
-    io.rng.choice(neighbours)
+pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
+    let member = cx.members.get(id).filter(|m| !m.is_direct() && m.body.zone != cx.members.me().body.zone)?;
+    let neighbours = cx.members.ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
+    cx.io.rng.choice(neighbours)
 }
 
 impl Protocol {
-    pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf, now: Now) {
+    pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf) {
         let AskHeldOf { target, ask } = request;
-        let is_allowed = self.swim.indirect.take_forward_token(from, now);
-        if !is_allowed || target == self.me || !self.members.is_live(&target) {
-            self.io.counters.helps_refused += 1;
+        let is_allowed = self.swim.indirect.take_forward_token(from, self.cx.now);
+        if !is_allowed || target == self.me || !self.cx.members.is_live(&target) {
+            self.cx.io.counters.helps_refused += 1;
             return;
         }
-        let next_hop =
-            neighbour_to_ask(&mut self.io, &self.members, &target).unwrap_or_else(|| target.clone());
+        let next_hop = neighbour_to_ask(&mut self.cx, &target).unwrap_or_else(|| target.clone());
         let poll = ForwardedPoll {
             asker: from.clone(),
             ticket: ask.ticket,
             target: target.clone(),
             next_hop: next_hop.clone(),
-            sent: now.time,
+            sent: self.cx.now.time,
         };
-        let ask = AskHeld { ticket: self.spreader.polls.insert(&mut self.io, poll), ..ask };
+        let ask = AskHeld { ticket: self.spreader.polls.insert(&mut self.cx.io, poll), ..ask };
         if next_hop != target {
             let request = AskHeldOf { target, ask };
-            self.io.send_part(&self.members, &next_hop, kind::ASK_HELD_OF, &request);
+            self.cx.send_part(&next_hop, kind::ASK_HELD_OF, &request);
             return;
         }
-        if !self.members.is_linked(&target) {
-            self.io.dial(&self.members, &target);
+        if !self.cx.members.is_linked(&target) {
+            self.cx.dial(&target);
         }
-        self.io.send_part(&self.members, &target, kind::ASK_HELD, &ask);
+        self.cx.send_part(&target, kind::ASK_HELD, &ask);
     }
 }

@@ -71,48 +71,45 @@ impl Gossip {
 }
 
 impl Protocol {
-    pub(in crate::proto) fn gossip(&mut self, now: Now) {
-        self.io.timers.set(Timer::Gossip, now.time + self.config.gossip_interval);
+    pub(in crate::proto) fn gossip(&mut self) {
+        self.cx.io.timers.set(Timer::Gossip, self.cx.now.time + self.cx.config.gossip_interval);
         if self.swim.leave.has_begun() {
             return;
         }
-        self.repeat_lists(now);
+        self.repeat_lists();
         if self.gossip.news.is_empty() {
             return;
         }
-        let own = self.members.part_of(&self.members.my_zone().clone());
-        let cross = own.is_empty() || self.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
-        let part = if cross { 0..self.members.ring().len() } else { own };
-        let fanout = self.config.gossip_fanout;
-        let peers = self.members.some_alive_within(&mut self.io.rng, part, fanout, &BTreeSet::new());
+        let own = self.cx.members.part_of(&self.cx.members.my_zone().clone());
+        let cross = own.is_empty() || self.cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
+        let part = if cross { 0..self.cx.members.ring().len() } else { own };
+        let fanout = self.cx.config.gossip_fanout;
+        let peers = self.cx.members.some_alive_within(&mut self.cx.io.rng, part, fanout, &BTreeSet::new());
         if peers.is_empty() {
             return;
         }
-        let list = self.gossip.take_digest(&self.store, now);
+        let list = self.gossip.take_digest(&self.store, self.cx.now);
         if !list.dots.is_empty() {
-            self.io.counters.gossip_sent += peers.len() as u64;
+            self.cx.io.counters.gossip_sent += peers.len() as u64;
             for peer in peers {
-                self.io.send_part(&self.members, &peer, kind::NEWS, &list);
+                self.cx.send_part(&peer, kind::NEWS, &list);
             }
         }
     }
 
     /// Pulls the records that a peer's digest shows to be missing.
-    pub(in crate::proto) fn on_news(&mut self, from: &NodeId, list: &DotList, now: Now) {
+    pub(in crate::proto) fn on_news(&mut self, from: &NodeId, list: &DotList) {
         let mut missing = Vec::new();
         let mut count = 0_u64;
         for dots in &list.dots {
-            let kept = self
-                .store
-                .kept_type(&dots.state_type)
-                .filter(|of| self.members.signs_alike(&self.config, of, from));
+            let kept = self.store.kept_type(&dots.state_type).filter(|of| self.cx.signs_alike(of, from));
             let Some(state_type) = kept else { continue };
             let Some(theirs) = Ranges::from_wire(&dots.ranges) else {
-                self.io.counters.malformed += 1;
+                self.cx.io.counters.malformed += 1;
                 continue;
             };
-            if self.members.is_impersonated(&self.store, &dots.source, dots.epoch, &state_type, &theirs) {
-                self.raise_epoch_for_records(from, dots.epoch, now);
+            if self.cx.members.is_impersonated(&self.store, &dots.source, dots.epoch, &state_type, &theirs) {
+                self.raise_epoch_for_records(from, dots.epoch);
                 continue;
             }
             let lacking = theirs.minus(self.store.ranges(&state_type, &dots.source, dots.epoch));
@@ -124,16 +121,16 @@ impl Protocol {
         if count == 0 {
             return;
         }
-        self.io.counters.gossip_useful += 1;
+        self.cx.io.counters.gossip_useful += 1;
         if count <= limits::PULL_MAX {
-            self.io.send_part(&self.members, from, kind::PULL, &DotList { dots: missing });
+            self.cx.send_part(from, kind::PULL, &DotList { dots: missing });
         } else {
-            self.sync_early(from, now);
+            self.sync_early(from);
         }
     }
 
     /// Answers a pull; `GONE` makes the peer fetch the rest by push-pull.
-    pub(in crate::proto) fn on_pull(&mut self, from: &NodeId, list: &DotList, now: Now) {
+    pub(in crate::proto) fn on_pull(&mut self, from: &NodeId, list: &DotList) {
         let mut packet = Packet::new();
         let mut gone = false;
         let mut count = 0_u64;
@@ -147,10 +144,10 @@ impl Protocol {
                 break;
             }
             let (batch, absent) =
-                self.store.records_at(&state_type, &dots.source, dots.epoch, &wanted, REPLY_LEN, now);
+                self.store.records_at(&state_type, &dots.source, dots.epoch, &wanted, REPLY_LEN, self.cx.now);
             gone |= absent;
             if let Some(mut batch) = batch
-                && self.sign_batch(&mut batch, now)
+                && self.sign_batch(&mut batch)
             {
                 packet.push(kind::RECORDS, &batch);
             }
@@ -159,8 +156,8 @@ impl Protocol {
             packet.push_raw(kind::GONE, &[]);
         }
         if !packet.is_empty() {
-            self.io.counters.pulls_served += 1;
-            self.io.send(&self.members, from, packet);
+            self.cx.io.counters.pulls_served += 1;
+            self.cx.send(from, packet);
         }
     }
 }

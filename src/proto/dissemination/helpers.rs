@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Batch, Handoff, Route};
 use crate::NodeId;
-use crate::proto::{Member, Members, Now, Time};
+use crate::proto::{Context, Member, Members, Now, Time};
 use crate::wire::Span;
 
 /// How long a peer counts as needing help. It says so again whenever it probes a path, at least every 40 s.
@@ -21,23 +21,23 @@ pub(in crate::proto) struct HelpRequests {
 }
 
 impl HelpRequests {
-    pub(in crate::proto) fn note(&mut self, members: &mut Members, from: &NodeId, now: Now) {
-        self.until = now.time + NEEDS_HELP_FOR;
-        members.note(from, |member| member.notes_mut().needs_help_until = self.until);
+    pub(in crate::proto) fn note(&mut self, cx: &mut Context, from: &NodeId) {
+        self.until = cx.now.time + NEEDS_HELP_FOR;
+        cx.members.note(from, |member| member.notes_mut().needs_help_until = self.until);
     }
 
     pub(super) fn is_any_recent(self, now: Now) -> bool {
         now.time < self.until
     }
 
-    pub(super) fn needs_help(self, members: &Members, id: &NodeId, now: Now) -> bool {
-        self.is_any_recent(now)
-            && members.get(id).is_some_and(|member| now.time < member.notes().needs_help_until)
+    pub(super) fn needs_help(self, cx: &Context, id: &NodeId) -> bool {
+        self.is_any_recent(cx.now)
+            && cx.members.get(id).is_some_and(|member| cx.now.time < member.notes().needs_help_until)
     }
 
     /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it was in vain.
-    pub(super) fn is_handed_back(self, members: &Members, from: &NodeId, span: &Span, now: Now) -> bool {
-        self.needs_help(members, from, now) && !is_within(members.me(), span)
+    pub(super) fn is_handed_back(self, cx: &Context, from: &NodeId, span: &Span) -> bool {
+        self.needs_help(cx, from) && !is_within(cx.members.me(), span)
     }
 }
 

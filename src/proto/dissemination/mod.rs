@@ -25,7 +25,7 @@ use bytes::Bytes;
 use self::helpers::{HelpRequests, is_handing_back};
 use self::{batching::Batcher, forwarded_polls::ForwardedPolls, relaying::SeenBatches, retries::Retries};
 use crate::NodeId;
-use crate::proto::{Io, Members, Now, Protocol, Time, Timer};
+use crate::proto::{Context, Protocol, Time, Timer};
 use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, version_1};
 
 /// Payload bytes that fit in a datagram with the headers.
@@ -102,9 +102,9 @@ pub(super) struct Spreader {
 
 impl Spreader {
     /// Acknowledges the hand-offs of the message that has just been handled.
-    pub(super) fn acknowledge(&mut self, io: &mut Io, members: &Members, to: &NodeId) {
+    pub(super) fn acknowledge(&mut self, cx: &mut Context, to: &NodeId) {
         if !self.taken.is_empty() {
-            io.send_part(members, to, kind::TOOK, &Took { handoffs: std::mem::take(&mut self.taken) });
+            cx.send_part(to, kind::TOOK, &Took { handoffs: std::mem::take(&mut self.taken) });
         }
     }
 
@@ -131,17 +131,17 @@ impl Spreader {
 }
 
 impl Protocol {
-    fn hand_off(&mut self, batch: &Arc<Batch>, Route { to, span, leaf }: Route, may_detour: bool, now: Now) {
+    fn hand_off(&mut self, batch: &Arc<Batch>, Route { to, span, leaf }: Route, may_detour: bool) {
         self.spreader.last_handoff += 1;
         self.spreader.retries.earn(batch);
         let number = self.spreader.last_handoff;
-        let wait = self.retry_wait().of(&self.members, &to, batch.payload.len());
+        let wait = self.retry_wait().of(&self.cx.members, &to, batch.payload.len());
         self.send_handoff(number, batch, &to, &span);
         let batch = Arc::clone(batch);
         let tried = Vec::new();
-        let sent = now.time;
+        let sent = self.cx.now.time;
         let handoff = Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, excused: false };
-        self.io.timers.set(Timer::Handoff(number), now.time + wait);
+        self.cx.io.timers.set(Timer::Handoff(number), self.cx.now.time + wait);
         self.spreader.handoffs.insert(number, handoff);
     }
 
@@ -154,20 +154,20 @@ impl Protocol {
             number: batch.number,
             span: span.clone(),
         });
-        let is_old = self.members.get(to).is_some_and(|member| !member.speaks_v2());
+        let is_old = self.cx.members.get(to).is_some_and(|member| !member.speaks_v2());
         let payload =
             if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
         if self.swim.indirect.has_paths()
-            && is_handing_back(&self.members, to, span)
-            && self.swim.indirect.has_paths_into_own_zone(&self.members)
+            && is_handing_back(&self.cx.members, to, span)
+            && self.swim.indirect.has_paths_into_own_zone(&self.cx.members)
         {
             packet.push_raw(kind::NEEDS_HELP, &[]);
         }
         packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
-        self.io.counters.handoffs += 1;
-        if self.members.get(to).is_some_and(|member| !member.linked) {
-            self.io.dial(&self.members, to);
+        self.cx.io.counters.handoffs += 1;
+        if self.cx.members.get(to).is_some_and(|member| !member.linked) {
+            self.cx.dial(to);
         }
-        self.io.send(&self.members, to, packet);
+        self.cx.send(to, packet);
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Batch, SPANS_RETRIED, Spreader};
 use crate::NodeId;
 use crate::proto::inbox::{self, Part};
-use crate::proto::{Members, Now, Protocol, Time, records::signatures::RecordPath};
+use crate::proto::{Context, Now, Protocol, Time, records::signatures::RecordPath};
 use crate::wire::{Malformed, Span, SpreadHead, codec};
 
 /// Above this many unacknowledged hand-offs, this node refuses to relay.
@@ -48,10 +48,10 @@ impl SeenBatches {
 impl Spreader {
     /// Remembers a batch of this node's own while parts of it may come back. Any other batch in its name is forged, and
     /// relaying that would get it blamed.
-    pub(super) fn remember_own(&mut self, members: &Members, batch: &Batch, now: Now) {
-        if self.help_requests.is_any_recent(now) {
-            let key = (batch.origin.clone(), batch.epoch, batch.number, members.hash_of(&batch.payload));
-            self.remember(key, Span { zone: None, lo: 1, hi: 0 }, now);
+    pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
+        if self.help_requests.is_any_recent(cx.now) {
+            let key = (batch.origin.clone(), batch.epoch, batch.number, cx.members.hash_of(&batch.payload));
+            self.remember(key, Span { zone: None, lo: 1, hi: 0 }, cx.now);
         }
     }
 
@@ -80,47 +80,41 @@ fn is_repeated(span: &Span, before: &[Span]) -> bool {
 
 impl Protocol {
     /// Handles a hand-off: serves the range, applies the batch, and queues the ack.
-    pub(in crate::proto) fn on_spread(
-        &mut self,
-        from: &NodeId,
-        body: &Bytes,
-        now: Now,
-    ) -> Result<(), Malformed> {
+    pub(in crate::proto) fn on_spread(&mut self, from: &NodeId, body: &Bytes) -> Result<(), Malformed> {
         let (head, payload) = codec::head_and_rest(body)?;
         let head: SpreadHead = codec::decode(&head)?;
         let mut parts = inbox::spread_parts(&payload)?;
         let is_foreign = |part: &Part| matches!(part, Part::Records(batch) if batch.source != *from);
         if head.origin == *from && parts.iter().any(is_foreign) {
             // A node originates only its own records.
-            self.io.on_violation(from, "a record of another node in a batch of its own");
+            self.cx.io.on_violation(from, "a record of another node in a batch of its own");
             return Ok(());
         }
         if self.spreader.handoffs.len() > HANDOFFS_MAX {
-            self.io.counters.handoffs_refused += 1;
+            self.cx.io.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
-        let key = (head.origin.clone(), head.epoch, head.number, self.members.hash_of(&payload));
+        let key = (head.origin.clone(), head.epoch, head.number, self.cx.members.hash_of(&payload));
         let spans = self.spreader.seen.spans.get(&key).map_or(&[][..], Vec::as_slice);
         let known = !spans.is_empty();
-        let repetitions = if self.members.is_meshed(&self.config) { 0 } else { spans.len() };
-        let is_needless =
-            if known && self.spreader.help_requests.is_handed_back(&self.members, from, &head.span, now) {
-                is_repeated(&head.span, spans)
-            } else {
-                is_served(&head.span, spans) || head.origin == self.me
-            };
+        let repetitions = if self.cx.is_meshed() { 0 } else { spans.len() };
+        let is_needless = if known && self.spreader.help_requests.is_handed_back(&self.cx, from, &head.span) {
+            is_repeated(&head.span, spans)
+        } else {
+            is_served(&head.span, spans) || head.origin == self.me
+        };
         if is_needless {
-            self.io.counters.duplicates += 1;
-        } else if !known && !self.verify_for_relay(from, &mut parts, now) {
+            self.cx.io.counters.duplicates += 1;
+        } else if !known && !self.verify_for_relay(from, &mut parts) {
             // Keep the valid records. Relaying would get this node blamed, and without an ack an honest sender retries.
-            self.io.counters.batches_withheld += 1;
-            self.deliver_all(from, parts, now);
+            self.cx.io.counters.batches_withheld += 1;
+            self.deliver_all(from, parts);
             return Ok(());
         } else {
             if known {
-                self.io.counters.duplicates += 1;
+                self.cx.io.counters.duplicates += 1;
             }
-            self.spreader.remember(key, head.span.clone(), now);
+            self.spreader.remember(key, head.span.clone(), self.cx.now);
             let batch = Arc::new(Batch {
                 origin: head.origin,
                 epoch: head.epoch,
@@ -131,9 +125,9 @@ impl Protocol {
                 repetitions,
             });
             // Relay first, so that the next hop need not wait for the merge.
-            self.delegate(&batch, Some(&head.span), Some(from), now);
+            self.delegate(&batch, Some(&head.span), Some(from));
             if !known {
-                self.deliver_all(from, parts, now);
+                self.deliver_all(from, parts);
             }
         }
         self.spreader.taken.push(head.handoff);
@@ -142,38 +136,37 @@ impl Protocol {
 
     /// Verifies the records in `parts`, and returns whether all may be relayed. Other parts are delivered at once,
     /// since a claim may carry the certificate that signed the records.
-    fn verify_for_relay(&mut self, from: &NodeId, parts: &mut Vec<Part>, now: Now) -> bool {
-        let wanted =
-            |part: &Part| matches!(part, Part::Records(batch) if self.config.signs(&batch.state_type.name));
-        if self.config.signs_nothing() || !parts.iter().any(wanted) {
+    fn verify_for_relay(&mut self, from: &NodeId, parts: &mut Vec<Part>) -> bool {
+        let wanted = |part: &Part| matches!(part, Part::Records(batch) if self.cx.config.signs(&batch.state_type.name));
+        if self.cx.config.signs_nothing() || !parts.iter().any(wanted) {
             return true;
         }
         let mut good = true;
         for part in std::mem::take(parts) {
             match part {
                 Part::Records(mut batch) => {
-                    let refused = self.verify_batch(from, &mut batch, RecordPath::Spread, now);
+                    let refused = self.verify_batch(from, &mut batch, RecordPath::Spread);
                     good &= refused.is_empty();
                     parts.push(Part::Records(batch));
                 }
-                part => self.deliver(from, part, now),
+                part => self.deliver(from, part),
             }
         }
         good
     }
 
     /// Applies parts whose record signatures have been checked.
-    fn deliver_all(&mut self, from: &NodeId, parts: Vec<Part>, now: Now) {
+    fn deliver_all(&mut self, from: &NodeId, parts: Vec<Part>) {
         for part in parts {
             match part {
                 Part::Records(batch) => {
-                    self.merge_records(from, &batch, now);
+                    self.merge_records(from, &batch);
                 }
                 part => {
                     if let Part::Claim(signed) = &part {
-                        self.swim.announcements.suppress(&self.members, signed, now);
+                        self.swim.announcements.suppress(&self.cx, signed);
                     }
-                    self.deliver(from, part, now);
+                    self.deliver(from, part);
                 }
             }
         }

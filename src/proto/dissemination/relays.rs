@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::helpers::{HelpRequests, is_within, route_through_helpers};
 use super::{Batch, Route};
 use crate::proto::membership::table::{members, settling::is_settling};
-use crate::proto::{Io, Member, Members, Now, Protocol, RingPlace};
+use crate::proto::{Context, Member, Members, Protocol, RingPlace};
 use crate::wire::Span;
 use crate::{NodeId, NodeStatus};
 
@@ -22,72 +22,62 @@ struct Routing<'a> {
     batch: &'a Batch,
     is_meshed: bool,
     help_requests: HelpRequests,
-    now: Now,
     routes: Vec<Route>,
 }
 
 impl Protocol {
     /// Splits `span` among relays; without a span, the whole ring, zone by zone.
-    pub(super) fn delegate(
-        &mut self,
-        batch: &Arc<Batch>,
-        span: Option<&Span>,
-        from: Option<&NodeId>,
-        now: Now,
-    ) {
-        let ring = self.members.take_ring();
-        let is_meshed = self.members.is_meshed(&self.config);
+    pub(super) fn delegate(&mut self, batch: &Arc<Batch>, span: Option<&Span>, from: Option<&NodeId>) {
+        let ring = self.cx.members.take_ring();
+        let is_meshed = self.cx.is_meshed();
         let help_requests = self.spreader.help_requests;
-        let mut routing = Routing { batch, is_meshed, help_requests, now, routes: Vec::new() };
+        let mut routing = Routing { batch, is_meshed, help_requests, routes: Vec::new() };
         if let Some(span) = span {
-            if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.members.my_zone() {
+            if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.cx.members.my_zone() {
                 // This node is the origin's helper, and one copy crosses from here too.
                 let nodes: Vec<_> = members::within(&ring, span).iter().collect();
-                routing.assign(&mut self.io, &self.members, &nodes, span.clone());
+                routing.assign(&mut self.cx, &nodes, span.clone());
             } else {
-                routing.split(&mut self.io, &self.members, &ring, span, from);
+                routing.split(&mut self.cx, &ring, span, from);
             }
         } else {
-            self.spreader.remember_own(&self.members, batch, now);
-            let my_zone = self.members.me().body.zone.clone();
+            self.spreader.remember_own(&self.cx, batch);
+            let my_zone = self.cx.members.me().body.zone.clone();
             for zone in ring.chunk_by(|a, b| a.zone == b.zone) {
                 if self.swim.lost.contains(&zone[0].zone) {
                     continue; // push-pull catches the zone up when it returns
                 }
                 let whole = Span { zone: zone[0].zone.clone(), lo: 0, hi: u64::MAX };
                 if whole.zone == my_zone {
-                    routing.split(&mut self.io, &self.members, zone, &whole, from);
+                    routing.split(&mut self.cx, zone, &whole, from);
                 } else {
                     // One copy crosses to each other zone.
                     let nodes: Vec<_> = zone.iter().collect();
-                    routing.assign(&mut self.io, &self.members, &nodes, whole);
+                    routing.assign(&mut self.cx, &nodes, whole);
                 }
             }
         }
         let mut routes = routing.routes;
         if self.swim.indirect.has_paths() {
-            let helpers_into = |span: &Span| {
-                self.swim.indirect.helpers_into(&self.members, &self.config, members::within(&ring, span))
-            };
-            let detours = route_through_helpers(&self.members, batch, &mut routes, helpers_into);
-            self.io.counters.detours += detours;
+            let helpers_into =
+                |span: &Span| self.swim.indirect.helpers_into(&self.cx, members::within(&ring, span));
+            let detours = route_through_helpers(&self.cx.members, batch, &mut routes, helpers_into);
+            self.cx.io.counters.detours += detours;
         }
-        let may_detour = span.is_none_or(|span| is_within(self.members.me(), span));
+        let may_detour = span.is_none_or(|span| is_within(self.cx.members.me(), span));
         let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
         for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
             self.avoid_dial(&ring, span, &except, to, may_detour);
         }
         // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
         // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
-        let dials_now = batch.has_local_writes && ring.len() <= FAN || self.members.me().body.left;
-        self.members.put_ring(ring);
+        let dials_now = batch.has_local_writes && ring.len() <= FAN || self.cx.members.me().body.left;
+        self.cx.members.put_ring(ring);
         if !dials_now && is_meshed {
-            routes.retain(|route| {
-                !self.swim.is_awaited(&self.io, &self.members, &self.config, &self.sync_state, &route.to, now)
-            });
+            routes.retain(|route| !self.swim.is_awaited(&self.cx, &self.sync_state, &route.to));
         }
         for route in routes {
-            self.hand_off(batch, route, may_detour, now);
+            self.hand_off(batch, route, may_detour);
         }
     }
 
@@ -100,18 +90,18 @@ impl Protocol {
         to: &mut NodeId,
         may_detour: bool,
     ) {
-        if self.members.can_relay(to) {
+        if self.cx.members.can_relay(to) {
             return;
         }
-        if !self.members.is_meshed(&self.config) {
-            approach(&mut self.io, &self.members, ring, span, except, to);
+        if !self.cx.is_meshed() {
+            approach(&mut self.cx, ring, span, except, to);
             return;
         }
         // Only a node inside its own range may detour, which prevents loops.
         if may_detour
-            && let Some(member) = self.io.rng.choice(relays_outside(&self.members, ring, span, except))
+            && let Some(member) = self.cx.io.rng.choice(relays_outside(&self.cx.members, ring, span, except))
         {
-            self.io.counters.detours += 1;
+            self.cx.io.counters.detours += 1;
             *to = member.body.node_id.clone();
         }
     }
@@ -123,14 +113,7 @@ impl Routing<'_> {
     }
 
     /// Cuts a range of one zone into about `FAN` ranges, and finds a relay for each.
-    fn split(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        ring: &[RingPlace],
-        span: &Span,
-        from: Option<&NodeId>,
-    ) {
+    fn split(&mut self, cx: &mut Context, ring: &[RingPlace], span: &Span, from: Option<&NodeId>) {
         let batch = self.batch;
         let nodes: Vec<_> = members::within(ring, span)
             .iter()
@@ -140,10 +123,10 @@ impl Routing<'_> {
             return;
         }
         // Ranges must exclude nodes that have the batch, or a relay with a different view would send it back.
-        let mut holes: Vec<_> = [Some(members.my_id()), Some(&batch.origin), from]
+        let mut holes: Vec<_> = [Some(cx.members.my_id()), Some(&batch.origin), from]
             .into_iter()
             .flatten()
-            .map(|id| members.place_of(id))
+            .map(|id| cx.members.place_of(id))
             .collect();
         holes.sort_unstable();
         let size = nodes.len().div_ceil(FAN);
@@ -156,12 +139,12 @@ impl Routing<'_> {
             }
             let hole = holes.iter().find(|hole| **hole > first).copied();
             let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
-            let end = at + self.first_range_len(members, stretch, size);
+            let end = at + self.first_range_len(&cx.members, stretch, size);
             // Extend to the next range, to cover members that this node does not know.
             let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
             let hi = hole.map_or(next, |hole| next.min(hole - 1)).max(nodes[end - 1].hash);
             let range = Span { zone: span.zone.clone(), lo, hi };
-            self.assign(io, members, &nodes[at..end], range);
+            self.assign(cx, &nodes[at..end], range);
             lo = hi.saturating_add(1);
             at = end;
         }
@@ -185,16 +168,15 @@ impl Routing<'_> {
     }
 
     /// Assigns a range to a relay, or to two if the batch is urgent. Suspects get copies but never relay.
-    fn assign(&mut self, io: &mut Io, members: &Members, nodes: &[&RingPlace], span: Span) {
-        match choose_relay(io, members, nodes, &[], self.now) {
-            Some(relay) if self.is_reached_better_without(members, &relay, nodes.len()) => {
-                self.serve_directly(members, nodes, &span);
+    fn assign(&mut self, cx: &mut Context, nodes: &[&RingPlace], span: Span) {
+        match choose_relay(cx, nodes, &[]) {
+            Some(relay) if self.is_reached_better_without(cx, &relay, nodes.len()) => {
+                self.serve_directly(&cx.members, nodes, &span);
             }
             Some(relay) => {
                 if self.batch.urgent
-                    && let Some(second) =
-                        choose_relay(io, members, nodes, std::slice::from_ref(&relay), self.now)
-                    && (self.is_meshed || members.can_relay(&second))
+                    && let Some(second) = choose_relay(cx, nodes, std::slice::from_ref(&relay))
+                    && (self.is_meshed || cx.members.can_relay(&second))
                 {
                     self.add(second, span.clone());
                 }
@@ -210,13 +192,13 @@ impl Routing<'_> {
     }
 
     /// Whether to serve a range directly: its relay would hand parts back, or has just started and would have to dial.
-    fn is_reached_better_without(&self, members: &Members, relay: &NodeId, nodes: usize) -> bool {
+    fn is_reached_better_without(&self, cx: &Context, relay: &NodeId, nodes: usize) -> bool {
         if !self.is_meshed || nodes < 2 {
             return false;
         }
         let settling =
-            members.get(relay).is_some_and(|member| member.linked && is_settling(member, self.now));
-        self.help_requests.needs_help(members, relay, self.now)
+            cx.members.get(relay).is_some_and(|member| member.linked && is_settling(member, cx.now));
+        self.help_requests.needs_help(cx, relay)
             || settling && nodes <= DIRECT_MAX && self.batch.is_worth_copying()
     }
 
@@ -235,24 +217,18 @@ impl Routing<'_> {
 }
 
 /// Chooses a random alive member, preferring connected ones, and among them those that have not just started.
-pub(super) fn choose_relay(
-    io: &mut Io,
-    members: &Members,
-    nodes: &[&RingPlace],
-    except: &[NodeId],
-    now: Now,
-) -> Option<NodeId> {
+pub(super) fn choose_relay(cx: &mut Context, nodes: &[&RingPlace], except: &[NodeId]) -> Option<NodeId> {
     let fits = |place: &RingPlace, linked: bool, settling: bool| {
         !except.contains(&place.node_id)
-            && members.get(&place.node_id).is_some_and(|member| {
+            && cx.members.get(&place.node_id).is_some_and(|member| {
                 member.status == NodeStatus::Alive
                     && member.is_direct() == linked
-                    && (settling || !is_settling(member, now))
+                    && (settling || !is_settling(member, cx.now))
             })
     };
     // A few draws usually suffice and avoid a full scan.
     for _ in 0..nodes.len().min(DRAWS) {
-        let drawn = nodes[io.rng.usize(..nodes.len())];
+        let drawn = nodes[cx.io.rng.usize(..nodes.len())];
         if fits(drawn, true, false) {
             return Some(drawn.node_id.clone());
         }
@@ -260,7 +236,7 @@ pub(super) fn choose_relay(
     for (linked, settling) in [(true, false), (true, true), (false, true)] {
         let among: Vec<_> = nodes.iter().filter(|place| fits(place, linked, settling)).collect();
         if !among.is_empty() {
-            return Some(among[io.rng.usize(..among.len())].node_id.clone());
+            return Some(among[cx.io.rng.usize(..among.len())].node_id.clone());
         }
     }
     None
@@ -268,15 +244,8 @@ pub(super) fn choose_relay(
 
 /// Routes greedily through the overlay: to the connected member nearest to the range, if it is nearer than this
 /// node, so there are no loops. Failing that, to the range's nearest member, whose connection is worth keeping.
-fn approach(
-    io: &mut Io,
-    members: &Members,
-    ring: &[RingPlace],
-    span: &Span,
-    except: &[NodeId],
-    to: &mut NodeId,
-) {
-    let me = members.me();
+fn approach(cx: &mut Context, ring: &[RingPlace], span: &Span, except: &[NodeId], to: &mut NodeId) {
+    let me = cx.members.me();
     if span.zone != me.body.zone {
         return;
     }
@@ -285,11 +254,12 @@ fn approach(
     let around =
         Span { zone: span.zone.clone(), lo: span.lo.saturating_sub(mine), hi: span.hi.saturating_add(mine) };
     let untried = |span| members::within(ring, span).iter().filter(|at| !except.contains(&at.node_id));
-    let nearer = untried(&around).filter(|at| distance(at.hash) < mine && members.can_relay(&at.node_id));
-    let is_alive = |at: &&RingPlace| members.get(&at.node_id).is_some_and(|m| m.status == NodeStatus::Alive);
+    let nearer = untried(&around).filter(|at| distance(at.hash) < mine && cx.members.can_relay(&at.node_id));
+    let is_alive =
+        |at: &&RingPlace| cx.members.get(&at.node_id).is_some_and(|m| m.status == NodeStatus::Alive);
     if let Some(nearest) = nearer.min_by_key(|at| distance(at.hash)) {
         *to = nearest.node_id.clone();
-        io.counters.detours += 1;
+        cx.io.counters.detours += 1;
     } else if let Some(first) = untried(span).filter(is_alive).min_by_key(|at| at.hash.abs_diff(me.place)) {
         *to = first.node_id.clone();
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Batch, Handoff, SPANS_RETRIED, Spreader, relays::choose_relay};
 use crate::proto::membership::{detection::closed_port::PortCue, table::members, timeouts::RetryWait};
-use crate::proto::{Io, Members, Now, PeerIo, Protocol, Time, Timer};
+use crate::proto::{Context, Io, Members, Protocol, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{Span, Took};
 use crate::{NodeId, NodeStatus};
@@ -94,18 +94,18 @@ impl Spreader {
     }
 
     /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
-    pub(in crate::proto) fn expect_acks_from(&mut self, retry: RetryWait, peer: &mut PeerIo<'_>, now: Now) {
-        for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer.id) {
-            handoff.sent = now.time;
-            let wait = retry.of(peer.members, peer.id, handoff.batch.payload.len());
-            peer.io.timers.set_by(Timer::Handoff(*number), now.time + wait);
+    pub(in crate::proto) fn expect_acks_from(&mut self, cx: &mut Context, retry: RetryWait, peer: &NodeId) {
+        for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer) {
+            handoff.sent = cx.now.time;
+            let wait = retry.of(&cx.members, peer, handoff.batch.payload.len());
+            cx.io.timers.set_by(Timer::Handoff(*number), cx.now.time + wait);
         }
     }
 
     /// Times out the hand-offs to a disconnected peer at once.
-    pub(in crate::proto) fn hurry_handoffs_to(&self, io: &mut Io, peer: &NodeId, now: Now) {
+    pub(in crate::proto) fn hurry_handoffs_to(&self, cx: &mut Context, peer: &NodeId) {
         for (number, _) in self.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
-            io.timers.set(Timer::Handoff(*number), now.time);
+            cx.io.timers.set(Timer::Handoff(*number), cx.now.time);
         }
     }
 
@@ -153,40 +153,41 @@ impl Handoff {
 
 impl Protocol {
     pub(in crate::proto) fn retry_wait(&self) -> RetryWait {
-        self.swim.timeouts.before_retry(&self.config, self.members.is_meshed(&self.config), self.io.entered)
+        self.swim.timeouts.before_retry(&self.cx)
     }
 
-    pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
+    pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took) {
         if took.handoffs.len() > TOOK_MAX {
-            self.io.counters.malformed += 1;
+            self.cx.io.counters.malformed += 1;
             return;
         }
+        let now = self.cx.now.time;
+        let ping_timeout = self.cx.config.ping_timeout;
         for number in &took.handoffs {
-            if let Some(took) =
-                self.spreader.retries.on_late_ack(from, *number, self.config.ping_timeout, now.time)
-            {
-                self.swim.timeouts.note_ack(&mut self.members, from, took, self.io.entered);
+            if let Some(took) = self.spreader.retries.on_late_ack(from, *number, ping_timeout, now) {
+                self.swim.timeouts.note_ack(&mut self.cx, from, took);
             }
-            if let Some(handoff) = self.spreader.end_handoff(&mut self.io, from, *number)
+            if let Some(handoff) = self.spreader.end_handoff(&mut self.cx.io, from, *number)
                 && handoff.tried.is_empty()
             {
-                let took = now.time.since(handoff.sent);
-                self.swim.timeouts.note_ack(&mut self.members, from, took, self.io.entered);
+                let took = now.since(handoff.sent);
+                self.swim.timeouts.note_ack(&mut self.cx, from, took);
             }
         }
-        self.resume_spreading(now);
+        self.resume_spreading();
     }
 
     /// Continues a flush or a leave after a hand-off has ended or timed out.
-    fn resume_spreading(&mut self, now: Now) {
+    fn resume_spreading(&mut self) {
         if self.store.has_unspread() || self.spreader.batcher.has_updates() {
-            self.plan_flush(now);
+            self.plan_flush();
         }
         self.end_leave_if_spread();
     }
 
     /// Passes a timed-out hand-off to another relay and probes the silent one.
-    pub(in crate::proto) fn redelegate(&mut self, number: u64, now: Now) {
+    pub(in crate::proto) fn redelegate(&mut self, number: u64) {
+        let now = self.cx.now;
         let Some(mut handoff) = self.spreader.handoffs.remove(&number) else { return };
         let late = now.time.since(handoff.sent + handoff.wait);
         let busy = self.retry_wait().busy;
@@ -194,28 +195,28 @@ impl Protocol {
             // The ack may be waiting unread.
             handoff.excused = true;
             let extension = late.max(handoff.wait).max(busy);
-            self.io.timers.set(Timer::Handoff(number), now.time + extension);
+            self.cx.io.timers.set(Timer::Handoff(number), now.time + extension);
             self.spreader.handoffs.insert(number, handoff);
             return;
         }
         let silent = handoff.to.clone();
-        self.io.counters.handoffs_lost += 1;
+        self.cx.io.counters.handoffs_lost += 1;
         self.swim.indirect.demote_helper(&silent);
-        self.check_port(&silent, PortCue::MissedHandoff, now);
+        self.check_port(&silent, PortCue::MissedHandoff);
         if !self.spreader.time_out(number, &mut handoff) {
-            self.io.counters.handoffs_given_up += 1;
-            self.probe_silent(&silent, now);
-            self.resume_spreading(now);
+            self.cx.io.counters.handoffs_given_up += 1;
+            self.probe_silent(&silent);
+            self.resume_spreading();
             return;
         }
         // A large value may take many seconds on a slow link, which further copies would divide. If the relay has
         // failed instead, push-pull serves its range.
-        let is_in_transit = handoff.batch.payload.len() > LARGE && self.members.is_linked(&silent);
+        let is_in_transit = handoff.batch.payload.len() > LARGE && self.cx.members.is_linked(&silent);
         if !handoff.leaf && !is_in_transit {
-            self.replace_relay(&mut handoff, &silent, now);
+            self.replace_relay(&mut handoff, &silent);
         }
-        if !self.members.is_live(&handoff.to) {
-            self.resume_spreading(now);
+        if !self.cx.members.is_live(&handoff.to) {
+            self.resume_spreading();
             return; // it died meanwhile, and nobody else is in the range
         }
         // Back off only from the third attempt. One loss does not mean a slow path, and an earlier back-off dominates
@@ -224,51 +225,51 @@ impl Protocol {
         handoff.wait = if times > 1 {
             backoff::doubled(handoff.wait, Duration::MAX) // `TRIES_MAX` bounds it
         } else {
-            self.retry_wait().of(&self.members, &handoff.to, handoff.batch.payload.len())
+            self.retry_wait().of(&self.cx.members, &handoff.to, handoff.batch.payload.len())
         };
-        if times == 0 || !is_in_transit && !handoff.is_still_in_stream(&self.members) {
+        if times == 0 || !is_in_transit && !handoff.is_still_in_stream(&self.cx.members) {
             self.send_handoff(number, &handoff.batch, &handoff.to, &handoff.span);
         }
         handoff.sent = now.time;
-        self.io.timers.set(Timer::Handoff(number), now.time + handoff.wait);
+        self.cx.io.timers.set(Timer::Handoff(number), now.time + handoff.wait);
         self.spreader.handoffs.insert(number, handoff);
-        self.probe_silent(&silent, now);
-        self.resume_spreading(now); // the bulk window has room, and no ack may come to notice it
+        self.probe_silent(&silent);
+        self.resume_spreading(); // the bulk window has room, and no ack may come to notice it
     }
 
-    fn replace_relay(&mut self, handoff: &mut Handoff, silent: &NodeId, now: Now) {
-        let ring = self.members.take_ring();
+    fn replace_relay(&mut self, handoff: &mut Handoff, silent: &NodeId) {
+        let ring = self.cx.members.take_ring();
         let span = &handoff.span;
         let inside: Vec<_> = members::within(&ring, span).iter().collect();
         let mut except = handoff.tried.clone();
         except.push(handoff.batch.origin.clone());
-        let untried = choose_relay(&mut self.io, &self.members, &inside, &except, now);
-        if let Some(other) = untried.or_else(|| handoff.tried_longest_ago(&self.members)) {
+        let untried = choose_relay(&mut self.cx, &inside, &except);
+        if let Some(other) = untried.or_else(|| handoff.tried_longest_ago(&self.cx.members)) {
             handoff.to = other;
         }
-        let helpers_into = |span: &Span| {
-            self.swim.indirect.helpers_into(&self.members, &self.config, members::within(&ring, span))
-        };
-        if let Some(helper) = handoff.next_helper(&self.members, helpers_into) {
+        let helpers_into =
+            |span: &Span| self.swim.indirect.helpers_into(&self.cx, members::within(&ring, span));
+        if let Some(helper) = handoff.next_helper(&self.cx.members, helpers_into) {
             handoff.to = helper;
         }
         self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour);
         // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
-        if !self.members.is_meshed(&self.config)
+        if !self.cx.is_meshed()
             && handoff.tried.len() == 1
-            && !self.members.is_linked(&handoff.to)
-            && self.members.is_linked(silent)
+            && !self.cx.members.is_linked(&handoff.to)
+            && self.cx.members.is_linked(silent)
         {
             handoff.to = silent.clone();
         }
-        self.members.put_ring(ring);
+        self.cx.members.put_ring(ring);
     }
 
-    pub(super) fn probe_silent(&mut self, id: &NodeId, now: Now) {
+    pub(super) fn probe_silent(&mut self, id: &NodeId) {
+        let cx = &self.cx;
         let heard =
-            self.members.get(id).is_some_and(|m| m.is_heard_within(self.config.ping_interval, now.time));
+            cx.members.get(id).is_some_and(|m| m.is_heard_within(cx.config.ping_interval, cx.now.time));
         if !heard {
-            self.probe_now(id, now);
+            self.probe_now(id);
         }
     }
 }

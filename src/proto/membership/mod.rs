@@ -10,7 +10,7 @@ pub(super) mod timeouts;
 pub(super) mod wrong_clocks;
 
 use crate::NodeId;
-use crate::proto::{Now, Protocol, Time};
+use crate::proto::{Protocol, Time};
 
 /// Membership state other than the member table. Each part keeps its fields private to its file.
 #[derive(Clone, Debug)]
@@ -77,18 +77,19 @@ impl Protocol {
     }
 
     /// Forgets members that have been gone for `dead_node_reclaim`, and stale bookkeeping.
-    pub(super) fn sweep_membership(&mut self, now: Now) {
-        let reclaim = self.config.dead_node_reclaim;
+    pub(super) fn sweep_membership(&mut self) {
+        let now = self.cx.now;
+        let reclaim = self.cx.config.dead_node_reclaim;
         let gone =
-            self.members.ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);
+            self.cx.members.ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);
         for id in gone {
-            self.remove_member(&id, now);
+            self.remove_member(&id);
         }
-        self.end_isolation(now);
-        self.swim.lost.sweep(&self.members);
-        self.sweep_overlay(now);
-        self.sweep_paths(now);
-        self.members.sweep_forgotten(reclaim * 2, now.time);
+        self.end_isolation();
+        self.swim.lost.sweep(&self.cx.members);
+        self.sweep_overlay();
+        self.sweep_paths();
+        self.cx.members.sweep_forgotten(reclaim * 2, now.time);
         self.swim.prober.sweep(now.time);
         self.swim.claim_requests.sweep(now.time);
         self.swim.report_limit.sweep(now.time);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion};
 use crate::NodeId;
-use crate::proto::{Member, Members, ProtocolConfig, Time};
+use crate::proto::{Context, Member, Members, ProtocolConfig, Time};
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
 const ACK_MIN: Duration = Duration::from_millis(25);
@@ -29,15 +29,9 @@ pub(in crate::proto) struct Timeouts {
 /// Evidence that concerns several parts.
 impl Timeouts {
     /// Takes the time that the ack of a ping or a hand-off took.
-    pub(in crate::proto) fn note_ack(
-        &mut self,
-        members: &mut Members,
-        from: &NodeId,
-        took: Duration,
-        now: Time,
-    ) {
-        self.overload.note_ack(members, from, took, now);
-        members.note_rtt(from, took);
+    pub(in crate::proto) fn note_ack(&mut self, cx: &mut Context, from: &NodeId, took: Duration) {
+        self.overload.note_ack(&cx.members, from, took, cx.io.entered);
+        cx.members.note_rtt(from, took);
     }
 
     pub(super) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
@@ -49,8 +43,8 @@ impl Timeouts {
 /// Waits for an ack.
 impl Timeouts {
     /// The wait for a direct ack: the path's bound, stretched by local health, and at most the ping timeout.
-    pub(super) fn for_ack(&self, members: &Members, config: &ProtocolConfig, from: &NodeId) -> Duration {
-        (path_bound(members, config, from) * self.awareness.factor()).min(config.ping_timeout)
+    pub(super) fn for_ack(&self, cx: &Context, from: &NodeId) -> Duration {
+        (path_bound(cx, from) * self.awareness.factor()).min(cx.config.ping_timeout)
     }
 
     /// The wait for an ack on any path, even after a handshake: the ping timeout, stretched by local health.
@@ -60,61 +54,43 @@ impl Timeouts {
 
     /// The wait for a forwarded ack: twice the time via the farthest helper, which is 150 ms on a LAN. It assumes that
     /// a helper's path to the target is no longer than the one through this node.
-    pub(super) fn for_indirect_ack(
-        &self,
-        members: &Members,
-        config: &ProtocolConfig,
-        helpers: &[NodeId],
-        target: &NodeId,
-    ) -> Duration {
-        let bound = |id| path_bound(members, config, id);
+    pub(super) fn for_indirect_ack(&self, cx: &Context, helpers: &[NodeId], target: &NodeId) -> Duration {
+        let bound = |id| path_bound(cx, id);
         let to_helper = helpers.iter().map(bound).max().unwrap_or_default();
         let from_there = to_helper + bound(target);
-        ((to_helper + from_there) * 2 * self.awareness.factor()).min(self.for_any_ack(config))
+        ((to_helper + from_there) * 2 * self.awareness.factor()).min(self.for_any_ack(&cx.config))
     }
 
     /// The wait for a probe's direct ack, and the longest wait for the whole probe.
-    pub(super) fn for_probe(
-        &self,
-        members: &Members,
-        config: &ProtocolConfig,
-        target: &NodeId,
-    ) -> (Duration, Duration) {
-        let any = self.for_any_ack(config);
-        let direct = if members.is_linked(target) { self.for_ack(members, config, target) } else { any };
-        (direct, (direct + any).min(config.ping_interval * self.awareness.factor()))
+    pub(super) fn for_probe(&self, cx: &Context, target: &NodeId) -> (Duration, Duration) {
+        let any = self.for_any_ack(&cx.config);
+        let direct = if cx.members.is_linked(target) { self.for_ack(cx, target) } else { any };
+        (direct, (direct + any).min(cx.config.ping_interval * self.awareness.factor()))
     }
 }
 
 /// Waits before an accusation, counted from the first ping.
 impl Timeouts {
     /// The least silence after a probe. If its acks may be queued, the measured paths say nothing, and a period passes.
-    pub(super) fn before_accusation(
-        &self,
-        members: &Members,
-        config: &ProtocolConfig,
-        may_be_queued: bool,
-        now: Time,
-    ) -> Duration {
-        let least = self.after_false_alarms(members, config, now);
-        if may_be_queued { least.max(config.ping_interval + self.overload.delay(now)) } else { least }
+    pub(super) fn before_accusation(&self, cx: &Context, may_be_queued: bool) -> Duration {
+        let least = self.after_false_alarms(cx);
+        if may_be_queued {
+            least.max(cx.config.ping_interval + self.overload.delay(cx.io.entered))
+        } else {
+            least
+        }
     }
 
     /// The least silence after a ping that a peer asked for. It may need a handshake, and so several round trips.
-    pub(super) fn before_confirmation(
-        &self,
-        members: &Members,
-        config: &ProtocolConfig,
-        now: Time,
-    ) -> Duration {
-        self.after_false_alarms(members, config, now).max(config.ping_timeout + self.overload.delay(now) * 2)
+    pub(super) fn before_confirmation(&self, cx: &Context) -> Duration {
+        self.after_false_alarms(cx).max(cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2)
     }
 
     /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap bounds what a liar
     /// gains by causing them.
-    fn after_false_alarms(&self, members: &Members, config: &ProtocolConfig, now: Time) -> Duration {
-        let alarms = self.false_alarms.recent(now).saturating_sub(1);
-        (config.ping_timeout * alarms).min(suspicion::shortest(config, members.live()))
+    fn after_false_alarms(&self, cx: &Context) -> Duration {
+        let alarms = self.false_alarms.recent(cx.io.entered).saturating_sub(1);
+        (cx.config.ping_timeout * alarms).min(suspicion::shortest(&cx.config, cx.members.live()))
     }
 }
 
@@ -122,14 +98,9 @@ impl Timeouts {
 impl Timeouts {
     /// The wait before a hand-off is repeated. It grows under overload, except in a full mesh, whose trees are too shallow
     /// for retries to multiply.
-    pub(in crate::proto) fn before_retry(
-        &self,
-        config: &ProtocolConfig,
-        is_meshed: bool,
-        now: Time,
-    ) -> RetryWait {
-        let busy = if is_meshed { Duration::ZERO } else { self.overload.delay(now) };
-        RetryWait { path_max: config.gossip_interval / 2, busy }
+    pub(in crate::proto) fn before_retry(&self, cx: &Context) -> RetryWait {
+        let busy = if cx.is_meshed() { Duration::ZERO } else { self.overload.delay(cx.io.entered) };
+        RetryWait { path_max: cx.config.gossip_interval / 2, busy }
     }
 }
 
@@ -153,6 +124,6 @@ impl RetryWait {
 }
 
 /// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no sample.
-pub(super) fn path_bound(members: &Members, config: &ProtocolConfig, id: &NodeId) -> Duration {
-    members.get(id).and_then(Member::rtt).map_or(config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
+pub(super) fn path_bound(cx: &Context, id: &NodeId) -> Duration {
+    cx.members.get(id).and_then(Member::rtt).map_or(cx.config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::NodeId;
-use crate::proto::{Io, Now, Output, Time};
+use crate::proto::{Context, Output, Time};
 
 /// A smaller difference may be the time that a frame has spent on a slow link, or in a paused process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
@@ -18,19 +18,19 @@ pub(in crate::proto) struct WrongClocks(BTreeMap<NodeId, Time>);
 
 impl WrongClocks {
     /// Warns if a node's clock has just shown a time that is far from this node's.
-    pub(in crate::proto) fn compare(&mut self, io: &mut Io, node: &NodeId, wall_ms: u64, now: Now) {
-        let by_ms = wall_ms.abs_diff(now.wall_ms);
+    pub(in crate::proto) fn compare(&mut self, cx: &mut Context, node: &NodeId, wall_ms: u64) {
+        let by_ms = wall_ms.abs_diff(cx.now.wall_ms);
         if by_ms < DIFFERENCE_MIN_MS {
             return;
         }
-        io.counters.clock_differences += 1;
+        cx.io.counters.clock_differences += 1;
         let named = &mut self.0;
-        named.retain(|_, at| now.time.since(*at) < NAMED_EVERY);
+        named.retain(|_, at| cx.now.time.since(*at) < NAMED_EVERY);
         if named.len() < NAMED_MAX && !named.contains_key(node) {
-            named.insert(node.clone(), now.time);
+            named.insert(node.clone(), cx.now.time);
             let by = Duration::from_millis(by_ms);
-            let is_ahead = wall_ms > now.wall_ms;
-            io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
+            let is_ahead = wall_ms > cx.now.wall_ms;
+            cx.io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
         }
     }
 }

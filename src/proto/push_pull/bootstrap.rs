@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::regular_interval;
 use crate::proto::membership::links::rejoin::REDIALLED_FOR;
-use crate::proto::{Io, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
+use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus};
 
@@ -52,12 +52,12 @@ impl Bootstrap {
     }
 
     /// Notes an exchange in which orders were refused, and returns whether it was more than a repetition.
-    pub(super) fn note_refused_orders(&mut self, io: &mut Io, peer: NodeId, now: Now) -> bool {
+    pub(super) fn note_refused_orders(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.exchanged.remove(&peer);
         if self.refused.is_empty() {
-            io.outputs.push_back(Output::Orders(Box::new(OrderNews::Withheld(peer.clone()))));
+            cx.io.outputs.push_back(Output::Orders(Box::new(OrderNews::Withheld(peer.clone()))));
         }
-        self.refused.insert(peer, now.time).is_none()
+        self.refused.insert(peer, cx.now.time).is_none()
     }
 
     /// The peers with which another exchange would bring nothing now.
@@ -102,20 +102,19 @@ impl Bootstrap {
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.
     fn is_founder(
         &self,
-        members: &Members,
+        cx: &Context,
         will_meet: impl Fn(&NodeId) -> bool,
         is_any_seed_unanswered: bool,
-        now: Now,
     ) -> bool {
         let Some(begun) = self.begun else { return false };
-        if now.time.since(begun) < FOUNDING_WAIT || self.refused_among(members) > 0 {
+        if cx.now.time.since(begun) < FOUNDING_WAIT || self.refused_among(&cx.members) > 0 {
             return false;
         }
         let mut others = 0;
         let mut founders = 0;
         let mut oldest = Duration::ZERO;
         let mut newest = Duration::MAX;
-        for (id, member) in members.others().filter(|(_, member)| member.is_live()) {
+        for (id, member) in cx.members.others().filter(|(_, member)| member.is_live()) {
             if self.has_exchanged(id) {
                 if !member.unsynced {
                     return false; // a synced peer exists
@@ -123,13 +122,13 @@ impl Bootstrap {
                 founders += 1;
             }
             others += usize::from(will_meet(id));
-            let age = now.time.since(member.since);
+            let age = cx.now.time.since(member.since);
             oldest = oldest.max(age);
             newest = newest.min(age);
         }
         let is_calm = newest >= NEWCOMER || oldest >= NEWCOMERS_MAX;
-        let is_any_absent =
-            is_any_seed_unanswered || members.others().any(|(id, member)| self.is_missed(id, member, now));
+        let is_any_absent = is_any_seed_unanswered
+            || cx.members.others().any(|(id, member)| self.is_missed(id, member, cx.now));
         founders >= FOUNDERS.min(others) && is_calm && (!is_any_absent || oldest >= ABSENT)
     }
 
@@ -146,67 +145,63 @@ impl Protocol {
     pub(crate) fn look_for_others(&mut self, now: Now) {
         self.enter(now);
         self.bootstrap.begun.get_or_insert(now.time);
-        self.poll_synced(now);
+        self.poll_synced();
     }
 
-    pub(in crate::proto) fn poll_synced(&mut self, now: Now) {
-        self.check_synced(now);
+    pub(in crate::proto) fn poll_synced(&mut self) {
+        self.check_synced();
         if !self.sync_state.is_synced() {
-            self.io.timers.set(Timer::Bootstrap, now.time + CHECK_INTERVAL);
+            self.cx.io.timers.set(Timer::Bootstrap, self.cx.now.time + CHECK_INTERVAL);
         }
     }
 
-    pub(in crate::proto) fn check_synced(&mut self, now: Now) {
+    pub(in crate::proto) fn check_synced(&mut self) {
+        let now = self.cx.now;
         if self.sync_state.is_synced() || self.swim.leave.has_begun() {
             return;
         }
-        let remaining = self.bootstrap.remaining_peers(&self.members);
+        let remaining = self.bootstrap.remaining_peers(&self.cx.members);
         for id in &remaining {
-            if self.members.is_linked(id) {
-                self.begin_exchange(id, now);
+            if self.cx.members.is_linked(id) {
+                self.begin_exchange(id);
             } else {
-                self.io.dial(&self.members, id);
+                self.cx.dial(id);
             }
         }
-        let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.members, &self.config, id);
-        let peers = if let Some(peers) = self.bootstrap.peers_that_cover(&self.members, will_meet) {
+        let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.cx, id);
+        let peers = if let Some(peers) = self.bootstrap.peers_that_cover(&self.cx.members, will_meet) {
             let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
             if !remaining.is_empty() && now.time.since(covered_at) < REST_MAX {
                 return;
             }
             peers
-        } else if self.bootstrap.is_founder(
-            &self.members,
-            will_meet,
-            self.swim.seeds.is_any_unanswered(),
-            now,
-        ) {
+        } else if self.bootstrap.is_founder(&self.cx, will_meet, self.swim.seeds.is_any_unanswered()) {
             self.bootstrap.exchanged.len()
         } else {
             return;
         };
         if let Some(age) = self.restored.file.unchecked_age(&self.store, &self.sync_state, now) {
-            self.io.outputs.push_back(Output::OldState(age));
+            self.cx.io.outputs.push_back(Output::OldState(age));
         }
         self.sync_state.set_synced();
-        self.io.timers.clear(&Timer::Bootstrap);
+        self.cx.io.timers.clear(&Timer::Bootstrap);
         let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();
         let exchanged: BTreeSet<_> =
             self.sync.partners().chain(self.bootstrap.exchanged.keys()).cloned().chain(refused).collect();
         self.bootstrap.exchanged.clear();
         for peer in exchanged {
-            self.io.send_part(&self.members, &peer, kind::SYNCED, &SyncStatus { synced: true });
+            self.cx.send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
         }
-        self.write_deferred(now);
-        self.io.outputs.push_back(Output::Synced { peers });
-        self.io.event_data(EventKind::Synced, None, EventData::Synced { peers }, now);
-        let next = regular_interval(&self.members, self.config.push_pull_interval, now);
-        let jitter = self.io.jitter(next);
-        self.io.timers.set(Timer::PushPull, now.time + jitter);
+        self.write_deferred();
+        self.cx.io.outputs.push_back(Output::Synced { peers });
+        self.cx.event_data(EventKind::Synced, None, EventData::Synced { peers });
+        let next = regular_interval(&self.cx, self.cx.config.push_pull_interval);
+        let jitter = self.cx.io.jitter(next);
+        self.cx.io.timers.set(Timer::PushPull, now.time + jitter);
     }
 
     pub(in crate::proto) fn on_synced(&mut self, from: &NodeId, SyncStatus { synced }: SyncStatus) {
-        self.members.note(from, |member| member.unsynced = !synced);
+        self.cx.members.note(from, |member| member.unsynced = !synced);
         self.end_leave_if_spread();
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::{ENTRIES_MAX, Exchange, PushPull};
 use crate::proto::store::PAGE;
-use crate::proto::{EntryKey, Io, Members, Now, Protocol, Ranges, Store, SyncState, Timer, Vector};
+use crate::proto::{Context, EntryKey, Members, Protocol, Ranges, Store, SyncState, Timer, Vector};
 use crate::wire::{Covers, Dots, Malformed, RecordBatch, SpentDates, StreamId, WireRecord};
 use crate::{NodeId, StateType};
 
@@ -166,8 +166,7 @@ impl Exchange {
     /// Queues the purges of the bygone dots that this peer may report.
     fn queue_purges(
         &self,
-        io: &mut Io,
-        members: &Members,
+        cx: &mut Context,
         store: &Store,
         sync_state: &mut SyncState,
         dots: BTreeMap<EntryKey, Ranges>,
@@ -182,19 +181,19 @@ impl Exchange {
                 types.insert(of.clone());
             }
             if types.contains(&of) {
-                io.counters.bygone_refused += 1;
-            } else if may_report_bygone(members, &self.peer, &of, &source, epoch) {
+                cx.io.counters.bygone_refused += 1;
+            } else if may_report_bygone(&cx.members, &self.peer, &of, &source, epoch) {
                 // A purge blocks exchanges of its type, so skip empty ones.
-                let by_owner = has_live_owner(members, &of, &source, epoch);
+                let by_owner = has_live_owner(&cx.members, &of, &source, epoch);
                 if store.holds_any(&of, (&source, epoch), &ranges, by_owner) {
                     under_way += ranges.len();
                     sync_state.purges.push_back(((of, source, epoch), ranges));
                 }
             } else {
-                io.counters.bygone_refused += 1;
+                cx.io.counters.bygone_refused += 1;
                 // Keep the coverage of this node's own dots: only it can report invented dots of its earlier epochs as
                 // bygone, so it must learn of them.
-                if source != members.me().body.node_id {
+                if source != cx.members.me().body.node_id {
                     owners.insert((of, source));
                 }
             }
@@ -206,21 +205,14 @@ impl Exchange {
 impl SyncState {
     /// Drops a peer's observations of the types that it has just listed as disabled. It removed them when it switched
     /// the type off, and exchanges skip that type, so tombstones that were lost would never come again.
-    pub(in crate::proto) fn purge_withdrawn(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        store: &Store,
-        peer: &NodeId,
-        now: Now,
-    ) {
-        let Some(member) = members.get(peer) else { return };
+    pub(in crate::proto) fn purge_withdrawn(&mut self, cx: &mut Context, store: &Store, peer: &NodeId) {
+        let Some(member) = cx.members.get(peer) else { return };
         for of in member.notes().disabled.iter().filter(|of| of.stops_counting_at_death()) {
             let epoch = member.body.epoch;
             let living = store.living(of, peer, epoch, store.ranges(of, peer, epoch));
             if !living.is_empty() && !self.is_purging(of) {
                 self.purges.push_back(((of.clone(), peer.clone(), epoch), living));
-                io.timers.set_by(Timer::Purge, now.time);
+                cx.io.timers.set_by(Timer::Purge, cx.now.time);
             }
         }
     }
@@ -228,7 +220,7 @@ impl SyncState {
 
 impl Protocol {
     /// Applies the deletions and the withheld coverage once the peer is done.
-    pub(super) fn settle_bygone(&mut self, peer: &NodeId, stream: StreamId, now: Now) {
+    pub(super) fn settle_bygone(&mut self, peer: &NodeId, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         let withheld = std::mem::take(&mut exchange.bygone.withheld);
         for (covers, _) in &withheld {
@@ -239,37 +231,36 @@ impl Protocol {
             return;
         }
         if is_too_much {
-            self.io.counters.bygone_refused += 1;
+            self.cx.io.counters.bygone_refused += 1;
             return;
         }
         let queued = self.sync_state.purges.len();
-        let unapplied =
-            exchange.queue_purges(&mut self.io, &self.members, &self.store, &mut self.sync_state, dots);
+        let unapplied = exchange.queue_purges(&mut self.cx, &self.store, &mut self.sync_state, dots);
         let begins = self.sync_state.purges.len() > queued;
         for (covers, spent) in withheld {
-            self.take_covers(peer, stream, &unapplied.remove_from(&covers.vectors, covers.floors), now);
-            self.store.take_spent(&covers.vectors, &spent, now);
+            self.take_covers(peer, stream, &unapplied.remove_from(&covers.vectors, covers.floors));
+            self.store.take_spent(&covers.vectors, &spent, self.cx.now);
         }
         for (_, owner) in unapplied.owners {
-            self.begin_early_exchange(&owner, now);
+            self.begin_early_exchange(&owner);
         }
         // Other exchanges may be sending the purged records, or bygone dots that are now incomplete.
         let sends = |other: &Exchange| other.plan.as_ref().is_some_and(|plan| plan.sends_bygone_of(&types));
         for other in self.sync.streams_where(|other| other.stream != stream && (begins || sends(other))) {
-            self.sync.reset(&mut self.io, other);
+            self.sync.reset(&mut self.cx.io, other);
         }
-        self.purge(now);
+        self.purge();
     }
 
     /// Drops the next page of deleted records.
-    pub(in crate::proto) fn purge(&mut self, now: Now) {
+    pub(in crate::proto) fn purge(&mut self) {
         const MOST: usize = PAGE as usize;
         let mut looked_at = 0; // records, and ranges that held none
         while looked_at < MOST
             && let Some(((of, source, epoch), ranges)) = self.sync_state.purges.pop_front()
         {
             // If the owner reported the dots, a tombstone under them is forged and hides the real record.
-            let by_owner = has_live_owner(&self.members, &of, &source, epoch);
+            let by_owner = has_live_owner(&self.cx.members, &of, &source, epoch);
             let mut rest = None;
             for (lo, hi) in ranges.iter() {
                 if looked_at >= MOST {
@@ -279,9 +270,9 @@ impl Protocol {
                 let (dropped, next) = self.store.drop_bygone(&of, (&source, epoch), (lo, hi), by_owner);
                 looked_at += if next.is_some() { MOST } else { 1 + dropped.len() };
                 if !dropped.is_empty() {
-                    self.sync_state.note_change(now.time);
+                    self.sync_state.note_change(self.cx.now.time);
                 }
-                self.io.counters.records_bygone += dropped.len() as u64;
+                self.cx.io.counters.records_bygone += dropped.len() as u64;
                 self.emit_deleted(dropped.into_iter().map(|old| (old, epoch)));
                 if next.is_some() {
                     rest = next;
@@ -293,7 +284,7 @@ impl Protocol {
             }
         }
         if !self.sync_state.purges.is_empty() {
-            self.io.timers.set(Timer::Purge, now.time + PURGE_PAUSE);
+            self.cx.io.timers.set(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
         }
     }
 }

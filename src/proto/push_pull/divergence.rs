@@ -8,7 +8,7 @@ use super::deletions::{PURGE_PAUSE, has_live_owner};
 use super::{Exchange, FRAME_LEN, PushPull, plan::TypeDelta, wants::RANGES_PER_ENTRY};
 use crate::proto::records::signatures::RecordPath;
 use crate::proto::store::Holdings;
-use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer, Vector, time::millis};
+use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, time::millis};
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
 use crate::{NodeId, StateType};
 
@@ -127,21 +127,20 @@ impl PushPull {
     /// Detects shared types in which only the records that expire differ from the peer's.
     pub(super) fn on_leases(
         &mut self,
-        io: &mut Io,
+        cx: &mut Context,
         store: &Store,
         stream: StreamId,
         leases: &LeaseHashes,
-        now: Now,
     ) {
         let Some(exchange) = self.exchanges.get_mut(&stream) else { return };
         let Some(open) = &exchange.opened else { return };
         for (name, theirs) in leases.types.iter().take(limits::TYPES_MAX) {
             let of = StateType::from(name);
             if !of.is_per_node()
-                && store.lease_hash(&of, now.time + STILL).is_some_and(|mine| mine != *theirs)
+                && store.lease_hash(&of, cx.now.time + STILL).is_some_and(|mine| mine != *theirs)
                 && open.types.iter().any(|(listed, digest)| listed == name && *digest == store.digest(&of))
             {
-                io.counters.digests_unexplained += 1;
+                cx.io.counters.digests_unexplained += 1;
                 self.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
                 exchange.comparison.differing_leases.insert(of);
             }
@@ -176,7 +175,6 @@ impl Protocol {
         stream: StreamId,
         wants: &Wants,
         theirs: &BTreeMap<StateType, Vector>,
-        now: Now,
     ) {
         let same = |of: &StateType| theirs.get(of).is_some_and(|theirs| *theirs == self.store.vector(of));
         let types = wants.types.iter().filter_map(|name| self.store.kept_type(name));
@@ -207,37 +205,28 @@ impl Protocol {
             let sighting = (of.clone(), source.clone(), epoch, [mine, *stays]);
             if settled
                 || known == Some(self.store.ranges(&of, source, epoch))
-                    && self.sync.divergence.note_sighting(sighting, self.io.entered)
+                    && self.sync.divergence.note_sighting(sighting, self.cx.io.entered)
             {
-                self.io.counters.digests_unexplained += 1;
-                let whom = if has_live_owner(&self.members, &of, source, epoch) { source } else { peer };
+                self.cx.io.counters.digests_unexplained += 1;
+                let whom = if has_live_owner(&self.cx.members, &of, source, epoch) { source } else { peer };
                 self.sync.divergence.noticed.insert((of, whom.clone()));
-                self.begin_early_exchange(whom, now);
+                self.begin_early_exchange(whom);
             }
         }
     }
 
     /// Adds the next records whose dots the peer knows but does not store, and returns whether there were any. The
     /// peer's own registers among them were superseded, and old records deleted, so those are purged here instead.
-    pub(super) fn add_divergent(
-        &mut self,
-        peer: &NodeId,
-        part: &mut TypeDelta,
-        packet: &mut Packet,
-        now: Now,
-    ) -> bool {
-        let epoch = self.members.get(peer).map_or(0, |member| member.body.epoch);
+    pub(super) fn add_divergent(&mut self, peer: &NodeId, part: &mut TypeDelta, packet: &mut Packet) -> bool {
+        let epoch = self.cx.members.get(peer).map_or(0, |member| member.body.epoch);
         while let Some((held, first)) = part.held.take() {
             if first == 0 {
-                part.add_withdrawn(&self.members, &self.store, &held, packet);
+                part.add_withdrawn(&self.cx.members, &self.store, &held, packet);
             }
             let theirs = (&part.first, &held, (peer, epoch));
-            let limit_ms = if part.lists_all_held {
-                deleted_if_before(&self.config, &self.store, &part.of, now)
-            } else {
-                None
-            };
-            let mut unheld = self.store.unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, now);
+            let limit_ms =
+                if part.lists_all_held { deleted_if_before(&self.cx, &self.store, &part.of) } else { None };
+            let mut unheld = self.store.unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, self.cx.now);
             part.held = unheld.next.map(|next| (held, next));
             if !unheld.gone.is_empty()
                 && !part.of.is_per_node()
@@ -247,12 +236,12 @@ impl Protocol {
             }
             for ((source, epoch), dots) in unheld.gone {
                 self.sync_state.purges.push_back(((part.of.clone(), source, epoch), dots));
-                self.io.timers.set_by(Timer::Purge, now.time + PURGE_PAUSE);
+                self.cx.io.timers.set_by(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
             }
             let sent = !unheld.batches.is_empty();
             for mut batch in unheld.batches {
                 // A batch that cannot be signed is skipped; the next comparison finds it again.
-                if self.sign_batch(&mut batch, now) {
+                if self.sign_batch(&mut batch) {
                     packet.push(kind::ANEW, &batch);
                 }
             }
@@ -264,7 +253,7 @@ impl Protocol {
     }
 
     /// Merges resent records.
-    pub(super) fn on_resent(&mut self, peer: &NodeId, stream: StreamId, mut batch: RecordBatch, now: Now) {
+    pub(super) fn on_resent(&mut self, peer: &NodeId, stream: StreamId, mut batch: RecordBatch) {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         let Comparison { compares, behind, resent, .. } = &mut exchange.comparison;
         let of = StateType::from(&batch.state_type);
@@ -281,25 +270,25 @@ impl Protocol {
             Some(behind) if !behind.contains(&of) => {}
             _ => return,
         }
-        if batch.source != *peer && has_live_owner(&self.members, &of, &batch.source, batch.epoch) {
+        if batch.source != *peer && has_live_owner(&self.cx.members, &of, &batch.source, batch.epoch) {
             return;
         }
-        self.verify_batch(peer, &mut batch, RecordPath::Resent, now);
+        self.verify_batch(peer, &mut batch, RecordPath::Resent);
         if batch.records.iter().any(|record| self.store.is_doubled_by(&of, &batch, record)) {
             // Two records under one dot prove a lie. Both are kept, so that replicas converge.
-            self.io.counters.dots_doubled += 1;
-            if batch.source == self.me && batch.epoch >= self.members.me().body.epoch {
-                self.raise_epoch_for_records(peer, batch.epoch, now);
-            } else if batch.source != self.me && self.config.requires_signatures(&batch.state_type.name) {
+            self.cx.io.counters.dots_doubled += 1;
+            if batch.source == self.me && batch.epoch >= self.cx.members.me().body.epoch {
+                self.raise_epoch_for_records(peer, batch.epoch);
+            } else if batch.source != self.me && self.cx.config.requires_signatures(&batch.state_type.name) {
                 // Without signatures a relay could be the culprit.
                 let what = "two different records under one sequence number";
-                self.members.report_equivocation(&mut self.io, &batch.source, what, now);
+                self.cx.report_equivocation(&batch.source, what);
             }
         }
         let mut effects = Vec::new();
-        let healed = self.store.heal(&batch, now, &mut effects);
-        self.io.counters.records_healed += healed;
-        self.sync_state.note_change(now.time);
+        let healed = self.store.heal(&batch, self.cx.now, &mut effects);
+        self.cx.io.counters.records_healed += healed;
+        self.sync_state.note_change(self.cx.now.time);
         self.perform_effects(effects);
     }
 
@@ -328,10 +317,10 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 ///
 /// Among honest nodes it always is, once its tombstone can have been collected. A malicious member can fake that, but
 /// can also forge the tombstone of an unsigned record. A signed one must not vanish without a signature.
-fn deleted_if_before(config: &ProtocolConfig, store: &Store, of: &StateType, now: Now) -> Option<u64> {
-    let is_forgeable = !of.is_per_node() && !config.requires_signatures(of.as_str());
+fn deleted_if_before(cx: &Context, store: &Store, of: &StateType) -> Option<u64> {
+    let is_forgeable = !of.is_per_node() && !cx.config.requires_signatures(of.as_str());
     let kept_ms = millis(store.kept_after_its_end());
-    (is_forgeable && store.oldest_collected(of).is_some()).then(|| now.wall_ms.saturating_sub(kept_ms))
+    (is_forgeable && store.oldest_collected(of).is_some()).then(|| cx.now.wall_ms.saturating_sub(kept_ms))
 }
 
 #[cfg(test)]
@@ -358,7 +347,7 @@ mod tests {
         assert_eq!(cluster.cores[0].store.digest(&of), cluster.cores[1].store.digest(&of));
         cluster.exchange(0, 1);
         cluster.pass(Duration::from_secs(1));
-        cluster.cores[1].purge(now);
+        cluster.cores[1].as_of(now).purge();
         assert!(cluster.cores.iter().all(|core| core.get(&of, "key").is_none()));
     }
 

@@ -34,33 +34,34 @@ impl FutureEpochs {
 }
 
 impl Protocol {
-    pub(super) fn on_wall_clock(&mut self, peer: &NodeId, stream: StreamId, wall_ms: u64, now: Now) {
-        self.wrong_clocks.compare(&mut self.io, peer, wall_ms, now);
+    pub(super) fn on_wall_clock(&mut self, peer: &NodeId, stream: StreamId, wall_ms: u64) {
+        self.wrong_clocks.compare(&mut self.cx, peer, wall_ms);
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         exchange.future.wall_ms = Some(wall_ms);
-        if exchange.future.do_both_refuse(self.members.me().body.epoch, now) {
-            self.correct_epoch(now);
+        if exchange.future.do_both_refuse(self.cx.members.me().body.epoch, self.cx.now) {
+            self.correct_epoch();
         }
     }
 
     /// Drops the noted entries of a complete exchange, which has brought the peer's deletions of their keys.
-    pub(super) fn drop_future_entries(&mut self, exchange: &Exchange, now: Now) {
+    pub(super) fn drop_future_entries(&mut self, exchange: &Exchange) {
+        let now = self.cx.now;
         for (of, source, epoch) in &exchange.future.entries {
             // Records that this node writes in a wrong epoch would not spread either.
-            if self.swim.leave.has_begun() || is_future(self.members.me().body.epoch, now.wall_ms) {
+            if self.swim.leave.has_begun() || is_future(self.cx.members.me().body.epoch, now.wall_ms) {
                 return;
             }
             let mut effects = Vec::new();
             let may_write = !of.is_per_node() && self.check_grant(of, now).is_ok();
             if may_write && self.store.take_over(of, (source, *epoch), now, &mut effects) {
-                self.note_own_write(of, now);
-                self.flush_soon(now);
+                self.note_own_write(of);
+                self.flush_soon();
             }
             self.perform_effects(effects);
             let is_gone = |other: &NodeId, of_other| (other, of_other) == (source, *epoch);
             self.restored.guesses.forget(of, is_gone);
             let dropped = self.store.drop_entries(of, is_gone);
-            self.io.counters.records_bygone += dropped.len() as u64;
+            self.cx.io.counters.records_bygone += dropped.len() as u64;
             self.emit_deleted(dropped);
         }
     }

@@ -33,7 +33,7 @@ use self::{deletions::Deletions, plan::Plan, send::SendWindow, turns::Transfer, 
 use crate::NodeId;
 use crate::proto::membership::table::settling::is_settling;
 use crate::proto::records::{old_file::PeerMemory, roles::disputes::RefusedOrders};
-use crate::proto::{EntryKey, Io, Members, Now, Output, Protocol, Ranges, Time, Timer};
+use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 
@@ -105,17 +105,17 @@ struct Exchange {
 
 impl PushPull {
     /// Opens a stream for an exchange with a peer, unless there is one already or this node is busy.
-    fn open(&mut self, io: &mut Io, peer: &NodeId, now: Now) -> Option<StreamId> {
+    fn open(&mut self, cx: &mut Context, peer: &NodeId) -> Option<StreamId> {
         let outbound = || self.exchanges.values().filter(|exchange| !exchange.inbound);
         let is_running = outbound().any(|exchange| exchange.peer == *peer);
-        if is_running || outbound().count() >= limits::EXCHANGES_MAX || self.is_link_full(io.entered) {
+        if is_running || outbound().count() >= limits::EXCHANGES_MAX || self.is_link_full(cx.io.entered) {
             return None;
         }
         self.last_stream += 2;
         let stream = StreamId(self.last_stream - 1);
-        io.counters.exchanges_begun += 1;
-        io.outputs.push_back(Output::OpenStream { to: peer.clone(), stream });
-        self.exchanges.insert(stream, Exchange::new(stream, peer.clone(), false, now.time));
+        cx.io.counters.exchanges_begun += 1;
+        cx.io.outputs.push_back(Output::OpenStream { to: peer.clone(), stream });
+        self.exchanges.insert(stream, Exchange::new(stream, peer.clone(), false, cx.now.time));
         Some(stream)
     }
 
@@ -209,110 +209,102 @@ impl Exchange {
 /// Scheduling.
 impl Protocol {
     /// Runs the periodic exchange.
-    pub(super) fn push_pull(&mut self, now: Now) {
-        let interval = self.config.push_pull_interval;
-        let alone = self.members.live() <= 1;
-        self.check_synced(now); // an awaited peer may have died
+    pub(super) fn push_pull(&mut self) {
+        let interval = self.cx.config.push_pull_interval;
+        let alone = self.cx.members.live() <= 1;
+        self.check_synced(); // an awaited peer may have died
         let synced = self.sync_state.is_synced();
-        let next = if synced || alone {
-            regular_interval(&self.members, interval, now)
-        } else {
-            JOIN_RETRY.min(interval)
-        };
-        let jitter = self.io.jitter(next / 8);
-        self.io.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
+        let next =
+            if synced || alone { regular_interval(&self.cx, interval) } else { JOIN_RETRY.min(interval) };
+        let jitter = self.cx.io.jitter(next / 8);
+        self.cx.io.timers.set(Timer::PushPull, self.cx.now.time + next - next / 16 + jitter);
         if self.swim.leave.has_begun() {
             return;
         }
         if synced || alone {
-            self.io.outputs.push_back(Output::AskProviders);
+            self.cx.io.outputs.push_back(Output::AskProviders);
         }
         // The initial sync needs distinct peers.
-        let except = if synced { BTreeSet::new() } else { self.bootstrap.needless(now) };
+        let except = if synced { BTreeSet::new() } else { self.bootstrap.needless(self.cx.now) };
         let settled = synced && next == interval;
         let peer = if !synced || settled {
-            let part = if settled {
-                self.members.part_to_compare_with(&mut self.io)
-            } else {
-                0..self.members.ring().len()
-            };
-            self.members.some_alive_within(&mut self.io.rng, part, 1, &except).pop()
+            let part = if settled { self.cx.part_to_compare_with() } else { 0..self.cx.members.ring().len() };
+            self.cx.members.some_alive_within(&mut self.cx.io.rng, part, 1, &except).pop()
         } else {
-            self.swim.dials.first_peer(&self.members).cloned()
+            self.swim.dials.first_peer(&self.cx.members).cloned()
         };
         let Some(peer) = peer else { return };
-        if self.members.is_linked(&peer) {
-            self.begin_exchange(&peer, now);
+        if self.cx.members.is_linked(&peer) {
+            self.begin_exchange(&peer);
         } else if !synced {
-            self.io.dial(&self.members, &peer); // connecting starts an exchange
+            self.cx.dial(&peer); // connecting starts an exchange
         }
     }
 
     /// Starts a push-pull if the digests differ although both sides have settled.
-    pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, theirs: &Digests, now: Now) {
+    pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, theirs: &Digests) {
         if !theirs.settled {
             return;
         }
-        self.retire_if_due(now);
-        let mine = self.digests(peer, now);
+        self.retire_if_due();
+        let mine = self.digests(peer);
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair must not wait.
         let members_differ = mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
         if mine.settled && (mine.state != theirs.state || members_differ) {
-            self.begin_early_exchange(peer, now);
+            self.begin_early_exchange(peer);
         }
     }
 
     /// Starts an exchange on a new connection if this node is unsynced or wants one. On first contact the smaller id does.
-    pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool, now: Now) {
-        let is_wanted = !self.members.is_meshed(&self.config)
-            && self.members.get(peer).is_some_and(|m| now.time < m.notes().early_sync.0);
+    pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
+        let is_wanted = !self.cx.is_meshed()
+            && self.cx.members.get(peer).is_some_and(|m| self.cx.now.time < m.notes().early_sync.0);
         if !self.sync_state.is_synced() || is_wanted || (is_new && self.me < *peer) {
-            self.begin_exchange(peer, now);
+            self.begin_exchange(peer);
         }
     }
 
     /// Starts an exchange ahead of schedule, with a back-off per peer.
-    pub(super) fn begin_early_exchange(&mut self, peer: &NodeId, now: Now) {
-        let Some((earliest, wait)) = self.members.get(peer).map(|member| member.notes().early_sync) else {
+    pub(super) fn begin_early_exchange(&mut self, peer: &NodeId) {
+        let now = self.cx.now;
+        let Some((earliest, wait)) = self.cx.members.get(peer).map(|member| member.notes().early_sync) else {
             return;
         };
         if now.time < earliest || self.sync.partners().any(|partner| partner == peer) {
             return;
         }
-        let wait = if now.time.since(earliest) > self.config.push_pull_interval { EARLY_MIN } else { wait };
-        let wait = wait.clamp(EARLY_MIN, self.config.push_pull_interval.max(EARLY_MIN));
+        let wait =
+            if now.time.since(earliest) > self.cx.config.push_pull_interval { EARLY_MIN } else { wait };
+        let wait = wait.clamp(EARLY_MIN, self.cx.config.push_pull_interval.max(EARLY_MIN));
         let next_wait = backoff::doubled(wait, Duration::MAX); // limited when it is used, by the interval of that time
-        self.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, next_wait));
-        self.io.counters.early_syncs += 1;
-        if !self.members.is_meshed(&self.config)
-            && self.members.is_live(peer)
-            && !self.members.is_linked(peer)
-        {
-            self.io.dial(&self.members, peer); // the exchange starts once connected
+        self.cx.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, next_wait));
+        self.cx.io.counters.early_syncs += 1;
+        if !self.cx.is_meshed() && self.cx.members.is_live(peer) && !self.cx.members.is_linked(peer) {
+            self.cx.dial(peer); // the exchange starts once connected
         }
-        self.begin_exchange(peer, now);
+        self.begin_exchange(peer);
     }
 
-    pub(super) fn begin_exchange(&mut self, peer: &NodeId, now: Now) {
-        let linked = self.members.get(peer).is_some_and(|member| member.linked && member.is_live());
+    pub(super) fn begin_exchange(&mut self, peer: &NodeId) {
+        let linked = self.cx.members.get(peer).is_some_and(|member| member.linked && member.is_live());
         if linked
             && !self.swim.leave.has_begun()
-            && let Some(stream) = self.sync.open(&mut self.io, peer, now)
+            && let Some(stream) = self.sync.open(&mut self.cx, peer)
         {
-            self.send_open(stream, now);
+            self.send_open(stream);
         }
     }
 
     pub(super) fn lose_exchanges_with(&mut self, peer: &NodeId) {
         for stream in self.sync.streams_where(|exchange| exchange.peer == *peer) {
-            self.sync.remove(&mut self.io, stream);
+            self.sync.remove(&mut self.cx.io, stream);
         }
         self.ask_next();
     }
 
     pub(super) fn give_up_stalled(&mut self, stream: StreamId) {
-        self.io.counters.exchanges_stalled += 1;
-        self.sync.reset(&mut self.io, stream);
+        self.cx.io.counters.exchanges_stalled += 1;
+        self.sync.reset(&mut self.cx.io, stream);
         self.ask_next();
     }
 
@@ -328,11 +320,11 @@ impl Protocol {
 }
 
 /// The interval between periodic exchanges, which is shorter while this node is new.
-fn regular_interval(members: &Members, configured: Duration, now: Now) -> Duration {
-    let settling = is_settling(members.me(), now) && members.live() > 1;
+fn regular_interval(cx: &Context, configured: Duration) -> Duration {
+    let settling = is_settling(cx.members.me(), cx.now) && cx.members.live() > 1;
     if settling { configured.min(SETTLING_INTERVAL) } else { configured }
 }
 
-fn restart_stall_timer(io: &mut Io, stream: StreamId, now: Now) {
-    io.timers.set(Timer::Stalled(stream), now.time + STALLED);
+fn restart_stall_timer(cx: &mut Context, stream: StreamId) {
+    cx.io.timers.set(Timer::Stalled(stream), cx.now.time + STALLED);
 }

@@ -6,7 +6,7 @@ use super::FRAME_LEN;
 use super::rows::{claims_for, forgets_for};
 use super::wants::{cut_into_frames, entries, lists_all_held, to_dots};
 use crate::proto::store::{BlockSums, Cursor, Holdings, Postponed, undate_tombstones};
-use crate::proto::{Now, Protocol, Store, Vector};
+use crate::proto::{Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
@@ -139,7 +139,7 @@ impl TypeDelta {
 
 impl Protocol {
     /// Plans the delta once the peer's wants are complete.
-    pub(super) fn make_plan(&mut self, stream: StreamId, now: Now) {
+    pub(super) fn make_plan(&mut self, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         let wants = exchange.theirs.take();
         let peer = exchange.peer.clone();
@@ -148,39 +148,40 @@ impl Protocol {
         let mut plan = Plan::default();
         if wants.members.is_some() {
             let rows = exchange.rows.clone();
-            plan.claims = claims_for(&self.members, &rows, now);
-            plan.forgets = forgets_for(&self.members, &rows);
-            let is_gone = |id| self.members.get(id).is_some_and(|member| !member.is_live());
+            plan.claims = claims_for(&self.cx, &rows);
+            plan.forgets = forgets_for(&self.cx.members, &rows);
+            let is_gone = |id| self.cx.members.get(id).is_some_and(|member| !member.is_live());
             if exchange.asked.is_none() && plan.claims.iter().any(is_gone) {
                 // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
-                exchange.send_rows(&mut self.io, &self.members);
+                exchange.send_rows(&mut self.cx);
             }
-            self.consider_rows(&peer, &rows, now);
-            self.probe_unwatched(&peer, |id| rows.contains_key(id), now);
+            self.consider_rows(&peer, &rows);
+            self.probe_unwatched(&peer, |id| rows.contains_key(id));
         }
         let mut vectors = by_type(&self.store, &wants.vectors);
         let mut held = holdings_by_type(&self.store, &wants);
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
-        self.detect_divergence(&peer, stream, &wants, &vectors, now);
+        self.detect_divergence(&peer, stream, &wants, &vectors);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             let resent = exchange.comparison.take_resent();
             for batch in resent {
-                self.on_resent(&peer, stream, batch, now);
+                self.on_resent(&peer, stream, batch);
             }
         }
-        let is_served = !is_new || !self.restored.file.withholds_records(&self.store, &self.sync_state, now);
+        let is_served =
+            !is_new || !self.restored.file.withholds_records(&self.store, &self.sync_state, self.cx.now);
         let types: BTreeSet<_> = if is_served { wants.types.iter().collect() } else { BTreeSet::new() };
         let lists_all_held = lists_all_held(&wants);
         for name in types {
             if let Some(of) = self.store.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
                 let theirs = vectors.remove(&of).unwrap_or_default();
                 if let Some(memory) = &memory
-                    && !self.config.roles.enforces(of.as_str())
+                    && !self.cx.config.roles.enforces(of.as_str())
                 {
-                    self.drop_retired(&of, memory, &theirs, now);
+                    self.drop_retired(&of, memory, &theirs);
                 }
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    exchange.future.note_lacking(&self.store, &of, &theirs, now);
+                    exchange.future.note_lacking(&self.store, &of, &theirs, self.cx.now);
                 }
                 let held =
                     if compared.contains(&of) { Some(held.remove(&of).unwrap_or_default()) } else { None };
@@ -193,7 +194,7 @@ impl Protocol {
     }
 
     /// The frames of the plan's next slice, empty at its end.
-    pub(super) fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan, now: Now) -> Vec<Packet> {
+    pub(super) fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan) -> Vec<Packet> {
         let mut packet = Packet::new();
         for forget in plan.forgets.drain(..) {
             packet.push(kind::FORGET, &forget);
@@ -201,7 +202,7 @@ impl Protocol {
         while packet.len() < FRAME_LEN
             && let Some(id) = plan.claims.pop_front()
         {
-            if let Some(signed) = self.members.claim_with_chain(&id) {
+            if let Some(signed) = self.cx.members.claim_with_chain(&id) {
                 packet.push(kind::CLAIM, &signed);
             }
         }
@@ -212,7 +213,7 @@ impl Protocol {
         let mut part = loop {
             let next = (0..plan.types.len()).min_by_key(|at| plan.types[*at].postponed.next_class());
             let Some(mut part) = next.and_then(|at| plan.types.remove(at)) else { return Vec::new() };
-            if !self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now) {
+            if !self.add_delta(peer, &mut part, &mut plan.chains, &mut packet) {
                 break part;
             }
             // The next slice starts from the peer's updated vector, so it includes writes made meanwhile.
@@ -224,8 +225,7 @@ impl Protocol {
         if !part.is_whole {
             return vec![packet]; // the coverage would include the records that were left out
         }
-        if part.add_bygone(&self.store, &mut packet) || self.add_divergent(peer, &mut part, &mut packet, now)
-        {
+        if part.add_bygone(&self.store, &mut packet) || self.add_divergent(peer, &mut part, &mut packet) {
             plan.types.push_front(part);
             return vec![packet];
         }
@@ -240,15 +240,17 @@ impl Protocol {
         part: &mut TypeDelta,
         sent: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
-        now: Now,
     ) -> bool {
-        if !self.config.signs(part.of.as_str()) {
-            let (batches, more) =
-                self.store.slice_in_place(&part.of, (&part.theirs, &mut part.postponed), FRAME_LEN, now);
+        if !self.cx.config.signs(part.of.as_str()) {
+            let (batches, more) = self.store.slice_in_place(
+                &part.of,
+                (&part.theirs, &mut part.postponed),
+                FRAME_LEN,
+                self.cx.now,
+            );
             part.note_sent(&self.store, &batches);
             for batch in &batches {
-                let was_packed =
-                    self.io.version_with(&self.members, peer) >= 2 && packed::push(packet, batch);
+                let was_packed = self.cx.version_with(peer) >= 2 && packed::push(packet, batch);
                 if !was_packed {
                     packet.push_long(kind::RECORDS, batch, if more { FRAME_LEN } else { 0 });
                 }
@@ -256,23 +258,25 @@ impl Protocol {
             return more;
         }
         let (mut batches, more) =
-            self.store.slice(&part.of, (&part.theirs, &mut part.postponed), SIGNED_FRAME_LEN, now);
+            self.store.slice(&part.of, (&part.theirs, &mut part.postponed), SIGNED_FRAME_LEN, self.cx.now);
         part.note_sent(&self.store, &batches);
-        if self.io.version_with(&self.members, peer) < 2 {
+        if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {
                 undate_tombstones(batch);
             }
         }
         for batch in &mut batches {
-            if !self.sign_batch(batch, now) {
+            if !self.sign_batch(batch) {
                 part.is_whole = false;
             }
             // The writer's current chain went with its claim. That of a revoked operator is refused.
-            let claimed = match self.members.get(&batch.source) {
-                Some(writer) if !self.config.roles.guards(part.of.as_str()) => Some(writer.signed.chain_hash),
+            let claimed = match self.cx.members.get(&batch.source) {
+                Some(writer) if !self.cx.config.roles.guards(part.of.as_str()) => {
+                    Some(writer.signed.chain_hash)
+                }
                 _ => None,
             };
-            self.signatures.chains.add_except(claimed, &self.members, batch, sent, packet);
+            self.signatures.chains.add_except(claimed, &self.cx.members, batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }
         more

@@ -24,87 +24,82 @@ impl Protocol {
     pub(crate) fn handle_stream(&mut self, peer: &NodeId, stream: StreamId, input: StreamEvent, now: Now) {
         self.enter(now);
         match input {
-            StreamEvent::Opened => self.accept_exchange(peer, stream, now),
+            StreamEvent::Opened => self.accept_exchange(peer, stream),
             StreamEvent::Lost => {
-                let lost = self.sync.remove(&mut self.io, stream);
+                let lost = self.sync.remove(&mut self.cx.io, stream);
                 if lost.is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
-                    let wait = self.io.jitter(JOIN_RETRY);
-                    self.io.timers.set_by(Timer::PushPull, now.time + wait);
+                    let wait = self.cx.io.jitter(JOIN_RETRY);
+                    self.cx.io.timers.set_by(Timer::PushPull, now.time + wait);
                 }
             }
             StreamEvent::Sent => {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    restart_stall_timer(&mut self.io, stream, now);
-                    exchange.on_frame_sent(&mut self.io);
-                    self.send_delta(stream, now);
+                    restart_stall_timer(&mut self.cx, stream);
+                    exchange.on_frame_sent(&mut self.cx.io);
+                    self.send_delta(stream);
                 }
             }
             StreamEvent::Sending => {
-                self.sync_state.note_slow_transfer(self.io.entered);
+                self.sync_state.note_slow_transfer(self.cx.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange.progress.note_sending(now.time);
-                    restart_stall_timer(&mut self.io, stream, now);
+                    restart_stall_timer(&mut self.cx, stream);
                 }
             }
             StreamEvent::Receiving(len) => {
-                self.sync_state.note_slow_transfer(self.io.entered);
+                self.sync_state.note_slow_transfer(self.cx.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.peer == *peer) {
                     exchange.progress.note_part(len, now.time);
-                    restart_stall_timer(&mut self.io, stream, now);
-                    self.hear(peer, now);
+                    restart_stall_timer(&mut self.cx, stream);
+                    self.hear(peer);
                 }
             }
             StreamEvent::Finished => {
                 // An end before `DONE` is an abort.
                 if self.sync.exchanges.get(&stream).is_some_and(|exchange| !exchange.heard_all) {
-                    self.sync.reset(&mut self.io, stream);
+                    self.sync.reset(&mut self.cx.io, stream);
                 }
             }
             StreamEvent::Frame(frame) => {
                 if self.sync.exchanges.get(&stream).is_none_or(|exchange| exchange.peer != *peer) {
                     return;
                 }
-                self.hear(peer, now);
-                if let Err(Malformed(fault)) = self.on_frame(peer, stream, &frame, now) {
-                    self.io.counters.malformed += 1;
-                    self.sync.reset(&mut self.io, stream);
+                self.hear(peer);
+                if let Err(Malformed(fault)) = self.on_frame(peer, stream, &frame) {
+                    self.cx.io.counters.malformed += 1;
+                    self.sync.reset(&mut self.cx.io, stream);
                     let code = CloseCode::PROTOCOL_VIOLATION;
-                    self.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
+                    self.cx.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
                 }
             }
         }
         self.ask_next();
     }
 
-    fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId, now: Now) {
-        self.hear(peer, now);
+    fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId) {
+        self.hear(peer);
         let inbound = self.sync.exchanges.values().filter(|exchange| exchange.inbound);
         let of_peer = inbound.clone().any(|exchange| exchange.peer == *peer);
         let is_welcome = !of_peer
-            && (!self.swim.leave.has_begun() || self.members.is_last_source(&self.sync_state))
-            && self.members.is_live(peer);
+            && (!self.swim.leave.has_begun() || self.cx.members.is_last_source(&self.sync_state))
+            && self.cx.members.is_live(peer);
         let is_full = inbound.count() >= limits::EXCHANGES_MAX;
         // The peer's vectors would take bandwidth from the initial sync, and this node has little to give yet.
-        let is_busy = !self.sync_state.is_synced() && self.sync.is_link_full(self.io.entered);
-        if !is_welcome || is_busy || is_full && !self.sync.end_longest(&mut self.io, now.time) {
-            self.io.counters.exchanges_refused += 1;
-            self.io.outputs.push_back(Output::Reset { stream });
+        let is_busy = !self.sync_state.is_synced() && self.sync.is_link_full(self.cx.io.entered);
+        if !is_welcome || is_busy || is_full && !self.sync.end_longest(&mut self.cx) {
+            self.cx.io.counters.exchanges_refused += 1;
+            self.cx.io.outputs.push_back(Output::Reset { stream });
             return;
         }
-        self.sync.exchanges.insert(stream, Exchange::new(stream, peer.clone(), true, now.time));
-        restart_stall_timer(&mut self.io, stream, now);
+        self.sync.exchanges.insert(stream, Exchange::new(stream, peer.clone(), true, self.cx.now.time));
+        restart_stall_timer(&mut self.cx, stream);
     }
 
-    fn on_frame(
-        &mut self,
-        peer: &NodeId,
-        stream: StreamId,
-        frame: &Bytes,
-        now: Now,
-    ) -> Result<(), Malformed> {
-        let parts = inbox::parts(&self.config, frame)?;
-        restart_stall_timer(&mut self.io, stream, now);
+    fn on_frame(&mut self, peer: &NodeId, stream: StreamId, frame: &Bytes) -> Result<(), Malformed> {
+        let now = self.cx.now;
+        let parts = inbox::parts(&self.cx.config, frame)?;
+        restart_stall_timer(&mut self.cx, stream);
         let carries_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.brought += frame.len();
@@ -116,29 +111,29 @@ impl Protocol {
         let mut spent = SpentDates::default();
         for (kind, body) in parts {
             match kind {
-                kind::OPEN => self.on_open(stream, codec::decode(&body)?, now)?,
-                kind::WANTS => self.on_wants(stream, codec::decode(&body)?, now)?,
-                kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?, now),
-                kind::FORGET if self.config.roles.is_enforcing() => {} // it has no signature
+                kind::OPEN => self.on_open(stream, codec::decode(&body)?)?,
+                kind::WANTS => self.on_wants(stream, codec::decode(&body)?)?,
+                kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?),
+                kind::FORGET if self.cx.config.roles.is_enforcing() => {} // it has no signature
                 kind::FORGET => {
-                    self.forget_member(&codec::decode(&body)?, now);
+                    self.forget_member(&codec::decode(&body)?);
                 }
-                kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true, now),
+                kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true),
                 // Decoded without copying: a joiner may receive a million records.
                 kind::RECORDS => {
                     let batch: RecordBatch<ReadRecord<'_>> = codec::decode(&body)?;
-                    self.on_slice(peer, stream, &batch, || codec::decode_records(&body), now)?;
+                    self.on_slice(peer, stream, &batch, || codec::decode_records(&body))?;
                 }
                 kind::PACKED => {
                     let mut keys = String::new();
                     let batch = packed::decode_in_place(&body, &mut keys)?;
-                    self.on_slice(peer, stream, &batch, || packed::decode(&body), now)?;
+                    self.on_slice(peer, stream, &batch, || packed::decode(&body))?;
                 }
-                kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?, now),
+                kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?),
                 kind::BYGONE => {
                     for dots in &codec::decode::<Bygone>(&body)?.dots {
                         if let Some((of, ranges)) = self.store.kept_dots(dots)
-                            && !self.config.roles.enforces(of.as_str())
+                            && !self.cx.config.roles.enforces(of.as_str())
                             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
                         {
                             let place = (of, dots.source.clone(), dots.epoch);
@@ -148,17 +143,12 @@ impl Protocol {
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
                 kind::COVERS => {
-                    self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent), now)?;
+                    self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent))?;
                 }
                 kind::ABSENCE => self.retirement.on_absence(&mut self.store, codec::decode(&body)?, now),
                 kind::LISTS => {
                     let heads = codec::decode(&body)?;
-                    self.lists.on_heads(
-                        &mut self.io.peer(&self.members, peer),
-                        &*self.crypto,
-                        &heads,
-                        now,
-                    )?;
+                    self.lists.on_heads(&mut self.cx, peer, &*self.crypto, &heads)?;
                 }
                 kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
@@ -167,29 +157,31 @@ impl Protocol {
                     self.sync.note_memory(stream, PeerMemory::read(&self.store, &retired));
                 }
                 kind::LEASES => {
-                    self.sync.on_leases(&mut self.io, &self.store, stream, &codec::decode(&body)?, now);
+                    self.sync.on_leases(&mut self.cx, &self.store, stream, &codec::decode(&body)?);
                 }
                 kind::WALL_CLOCK => {
-                    self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms, now);
+                    self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms);
                 }
-                kind::SYNCED => self.sync.on_opener_synced(&mut self.members, stream, codec::decode(&body)?),
+                kind::SYNCED => {
+                    self.sync.on_opener_synced(&mut self.cx.members, stream, codec::decode(&body)?);
+                }
                 kind::BACKLOG => {
-                    self.sync.await_backlog(stream, self.sync_state.is_synced(), self.io.entered);
+                    self.sync.await_backlog(stream, self.sync_state.is_synced(), self.cx.io.entered);
                 }
                 kind::DONE => {
-                    self.settle_bygone(peer, stream, now);
-                    self.sync.on_delta_complete(&mut self.io, stream, self.sync_state.is_synced(), now.time);
-                    self.end_if_complete(stream, now);
+                    self.settle_bygone(peer, stream);
+                    self.sync.on_delta_complete(&mut self.cx, stream, self.sync_state.is_synced());
+                    self.end_if_complete(stream);
                 }
-                kind if kind >= codec::OPTIONAL_FROM => self.io.counters.parts_skipped += 1,
+                kind if kind >= codec::OPTIONAL_FROM => self.cx.io.counters.parts_skipped += 1,
                 _ => return Err(Malformed("a part that does not belong on a sync stream")),
             }
         }
         Ok(())
     }
 
-    fn on_open(&mut self, stream: StreamId, open: ExchangeOpen, now: Now) -> Result<(), Malformed> {
-        self.store.witness_clock(open.clock, now);
+    fn on_open(&mut self, stream: StreamId, open: ExchangeOpen) -> Result<(), Malformed> {
+        self.store.witness_clock(open.clock, self.cx.now);
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
         let types = open.types.len().max(open.disabled.len());
         if exchange.opened.is_some() || types > limits::TYPES_MAX {
@@ -198,19 +190,19 @@ impl Protocol {
         let inbound = exchange.inbound;
         let peer = exchange.peer.clone();
         let disabled = open.disabled.iter().map(Into::into).collect();
-        self.members.note(&peer, |member| {
+        self.cx.members.note(&peer, |member| {
             member.notes_mut().disabled = disabled;
             member.unsynced = false;
         });
         exchange.opened = Some(open);
-        self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, &peer, now);
+        self.sync_state.purge_withdrawn(&mut self.cx, &self.store, &peer);
         if inbound {
-            self.send_open(stream, now);
+            self.send_open(stream);
         }
         Ok(())
     }
 
-    fn on_wants(&mut self, stream: StreamId, wants: Wants, now: Now) -> Result<(), Malformed> {
+    fn on_wants(&mut self, stream: StreamId, wants: Wants) -> Result<(), Malformed> {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
         let last = wants.last;
         exchange.add_wants(&mut self.unknown, wants)?;
@@ -219,19 +211,19 @@ impl Protocol {
         if !exchange.announced_backlog
             && !exchange.unsynced
             && let Some(since) = self.spreader.backlog_since(&exchange.peer)
-            && now.time.since(since) > self.config.ping_timeout
+            && self.cx.now.time.since(since) > self.cx.config.ping_timeout
         {
-            self.sync.refuse(&mut self.io, stream);
+            self.sync.refuse(&mut self.cx.io, stream);
         } else if last {
-            self.make_plan(stream, now);
-            self.send_delta(stream, now);
+            self.make_plan(stream);
+            self.send_delta(stream);
         }
         Ok(())
     }
 
-    fn on_synced_claim(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim, now: Now) {
-        let Some(body) = signed.checked_body(now) else {
-            self.io.counters.claims_refused += 1;
+    fn on_synced_claim(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim) {
+        let Some(body) = signed.checked_body(self.cx.now) else {
+            self.cx.io.counters.claims_refused += 1;
             return;
         };
         let row = self.sync.exchanges.get(&stream).and_then(|exchange| exchange.rows.get(&body.node_id));
@@ -241,11 +233,11 @@ impl Protocol {
             Some(row) => ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms)),
             None => ClaimOrigin::Relayed,
         };
-        let outcome = self.on_claim(peer, signed, origin, now);
+        let outcome = self.on_claim(peer, signed, origin);
         // When a partition heals, this half must learn the claim too; a joiner learns only what all know. Dead members
         // are skipped, since a claim alone would revive them.
         if outcome == ClaimOutcome::News && !is_gone && self.sync_state.is_synced() {
-            self.swim.announcements.schedule(&mut self.io, &body.node_id, now);
+            self.swim.announcements.schedule(&mut self.cx, &body.node_id);
         }
     }
 
@@ -256,23 +248,22 @@ impl Protocol {
         stream: StreamId,
         batch: &RecordBatch<WireRecord<K, B>>,
         to_verify: impl Fn() -> Result<RecordBatch, Malformed>,
-        now: Now,
     ) -> Result<(), Malformed> {
-        self.io.counters.records_synced += batch.records.len() as u64;
+        self.cx.io.counters.records_synced += batch.records.len() as u64;
         let place = batch.entry_key();
-        let refused = if self.config.signs(place.0.as_str()) {
-            self.take_records(peer, to_verify()?, now)
+        let refused = if self.cx.config.signs(place.0.as_str()) {
+            self.take_records(peer, to_verify()?)
         } else {
-            self.merge_records(peer, batch, now)
+            self.merge_records(peer, batch)
         };
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.bygone.note_sent(&place, &batch.records);
-            if self.config.roles.enforces(place.0.as_str()) {
+            if self.cx.config.roles.enforces(place.0.as_str()) {
                 if !refused.is_empty() {
-                    exchange.refused_orders.add(&self.store, &to_verify()?, &refused, now);
+                    exchange.refused_orders.add(&self.store, &to_verify()?, &refused, self.cx.now);
                 }
             } else if !exchange.unsynced {
-                self.correct_guesses(&place, &batch.records, now);
+                self.correct_guesses(&place, &batch.records);
             }
         }
         if !refused.is_empty()
@@ -281,7 +272,7 @@ impl Protocol {
             exchange.note_refused(place, &refused.into_iter().collect());
             if exchange.refusals > REFUSED_MAX {
                 // The rest would be refused too. Accepted records stay.
-                self.sync.refuse(&mut self.io, stream);
+                self.sync.refuse(&mut self.cx.io, stream);
             }
         }
         Ok(())
@@ -294,12 +285,11 @@ impl Protocol {
         stream: StreamId,
         covers: Covers,
         spent: SpentDates,
-        now: Now,
     ) -> Result<(), Malformed> {
         if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len() {
             return Err(Malformed("claims of coverage without their floors, or with too many dates"));
         }
-        if !self.config.roles.believes(&covers) {
+        if !self.cx.config.roles.believes(&covers) {
             return Ok(());
         }
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
@@ -309,23 +299,29 @@ impl Protocol {
             exchange.bygone.withhold(covers, spent);
             return Ok(());
         }
-        self.take_covers(peer, stream, &covers, now);
-        self.store.take_spent(&covers.vectors, &spent, now);
+        self.take_covers(peer, stream, &covers);
+        self.store.take_spent(&covers.vectors, &spent, self.cx.now);
         Ok(())
     }
 
     /// Adds the covered dots to the version vector.
-    pub(super) fn take_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers, now: Now) {
+    pub(super) fn take_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
         let is_synced = !exchange.unsynced;
         let mut vectors = BTreeMap::<StateType, Vector>::new();
         for dots in &covers.vectors {
             let Some((state_type, ranges)) = self.store.kept_dots(dots) else { continue };
-            if self.members.is_beyond_claim(&dots.source, dots.epoch) {
+            if self.cx.members.is_beyond_claim(&dots.source, dots.epoch) {
                 continue;
             }
             if self.store.is_crowded() {
-                intake::reserve_entry(&mut self.store, &self.members, &state_type, &dots.source, dots.epoch);
+                intake::reserve_entry(
+                    &mut self.store,
+                    &self.cx.members,
+                    &state_type,
+                    &dots.source,
+                    dots.epoch,
+                );
             }
             let place = (state_type, dots.source.clone(), dots.epoch);
             let ranges = exchange.refused.get(&place).map_or(ranges.clone(), |refused| ranges.minus(refused));
@@ -335,7 +331,7 @@ impl Protocol {
         }
         let mut forged = None;
         for (state_type, vector) in &vectors {
-            let forged_epoch = self.store.cover(state_type, vector, now);
+            let forged_epoch = self.store.cover(state_type, vector, self.cx.now);
             forged = forged.max(forged_epoch);
         }
         if is_synced {
@@ -347,10 +343,10 @@ impl Protocol {
             self.store.raise_floor(&StateType::from(&dots.state_type), &dots.source, dots.epoch, *floor);
         }
         if !vectors.is_empty() {
-            self.sync_state.note_change(now.time);
+            self.sync_state.note_change(self.cx.now.time);
         }
         if let Some(epoch) = forged {
-            self.raise_epoch_for_records(peer, epoch, now);
+            self.raise_epoch_for_records(peer, epoch);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Exchange;
 use crate::proto::membership::table::{claims::is_future, members::rank};
-use crate::proto::{Io, Member, Members, Now, Protocol, Time, time::millis};
+use crate::proto::{Context, Member, Members, Protocol, Time, time::millis};
 use crate::wire::{Accusation, Forget, MemberRow, RowStatus, Wants};
 use crate::{NodeId, NodeStatus};
 
@@ -14,10 +14,10 @@ const ROWS_PER_FRAME: usize = 4_096;
 const PINGS_MAX: usize = 64;
 
 impl Exchange {
-    pub(super) fn send_rows(&mut self, io: &mut Io, members: &Members) {
+    pub(super) fn send_rows(&mut self, cx: &mut Context) {
         self.sent_rows = true;
-        for rows in rows_of(members, io.entered).chunks(ROWS_PER_FRAME) {
-            self.frame_wants(io, members, &Wants { members: Some(rows.to_vec()), ..Wants::default() });
+        for rows in rows_of(&cx.members, cx.io.entered).chunks(ROWS_PER_FRAME) {
+            self.frame_wants(cx, &Wants { members: Some(rows.to_vec()), ..Wants::default() });
         }
     }
 }
@@ -35,21 +35,17 @@ fn rows_of(members: &Members, now: Time) -> Vec<MemberRow> {
 }
 
 /// The members whose claims a peer with these rows needs.
-pub(super) fn claims_for(
-    members: &Members,
-    rows: &BTreeMap<NodeId, MemberRow>,
-    now: Now,
-) -> VecDeque<NodeId> {
+pub(super) fn claims_for(cx: &Context, rows: &BTreeMap<NodeId, MemberRow>) -> VecDeque<NodeId> {
     let is_needed = |(id, member): &(&NodeId, &Member)| {
         let Some(row) = rows.get(*id) else { return true };
         let ours = rank(&member.body);
         let theirs = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
         // Differing claims under one incarnation are sent both ways.
         ours > theirs
-            || ours == theirs && row.claim != members.hash_of(member.signed.body())
-            || ours < theirs && is_future(row.epoch, now.wall_ms)
+            || ours == theirs && row.claim != cx.members.hash_of(member.signed.body())
+            || ours < theirs && is_future(row.epoch, cx.now.wall_ms)
     };
-    members.iter().filter(is_needed).map(|(id, _)| id.clone()).collect()
+    cx.members.iter().filter(is_needed).map(|(id, _)| id.clone()).collect()
 }
 
 /// The departed members that a peer with these rows still lists, and that this node has forgotten.
@@ -67,12 +63,12 @@ pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>)
 
 impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
-    pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
-        self.members.adopt_ages(rows.values(), now);
-        let first = self.io.rng.usize(..=rows.len());
+    pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>) {
+        self.cx.members.adopt_ages(rows.values(), self.cx.now);
+        let first = self.cx.io.rng.usize(..=rows.len());
         let mut pings = 0;
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
-            let Some(member) = self.members.get(id) else { continue };
+            let Some(member) = self.cx.members.get(id) else { continue };
             if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
                 continue;
             }
@@ -82,7 +78,7 @@ impl Protocol {
             let doubted = row.standing != RowStatus::Alive;
             if *id == self.me {
                 if doubted && !member.body.left {
-                    self.refute(row.incarnation, peer, now);
+                    self.refute(row.incarnation, peer);
                 }
             } else if status == NodeStatus::Alive && doubted {
                 let accusation = Accusation {
@@ -95,12 +91,12 @@ impl Protocol {
                 // If the peer considers a whole zone dead, a sample suffices.
                 pings += 1;
                 if pings <= PINGS_MAX {
-                    self.ping_accused(&accusation, now);
+                    self.ping_accused(&accusation);
                 }
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
-                self.note_left(id, "a peer saw it leave", now);
+                self.note_left(id, "a peer saw it leave");
             } else if is_gone && row.standing == RowStatus::Alive && !linked {
-                self.io.dial(&self.members, id);
+                self.cx.dial(id);
             }
         }
     }

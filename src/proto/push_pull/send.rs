@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, divergence::add_leases, restart_stall_timer};
-use crate::proto::{Io, Member, Members, Now, Output, Protocol, Timer};
+use crate::proto::{Context, Io, Member, Output, Protocol, Timer};
 use crate::wire::{ExchangeOpen, Packet, StreamId, SyncStatus, WallClock, kind, limits};
 use crate::{NodeId, StateType};
 
@@ -35,9 +35,9 @@ enum Half {
 
 impl Exchange {
     /// Queues a frame until the transport has room.
-    pub(super) fn frame(&mut self, io: &mut Io, members: &Members, packet: Packet) {
-        self.window.queue.push_back(io.with_version(members, &self.peer, packet).into_bytes());
-        self.send_queued(io);
+    pub(super) fn frame(&mut self, cx: &mut Context, packet: Packet) {
+        self.window.queue.push_back(cx.with_version(&self.peer, packet).into_bytes());
+        self.send_queued(&mut cx.io);
     }
 
     /// Fills the room that a sent frame has left in the window.
@@ -71,17 +71,17 @@ impl Exchange {
     }
 
     /// Sends a slice of the delta, or `DONE` if it has no frames.
-    fn send_slice(&mut self, io: &mut Io, members: &Members, frames: Vec<Packet>) {
+    fn send_slice(&mut self, cx: &mut Context, frames: Vec<Packet>) {
         if frames.is_empty() {
             let mut packet = Packet::new();
             packet.push_raw(kind::DONE, &[]);
-            self.frame(io, members, packet);
+            self.frame(cx, packet);
             self.window.half = Half::Sent;
         }
         for packet in frames {
-            self.frame(io, members, packet);
+            self.frame(cx, packet);
         }
-        self.finish_if_sent(io);
+        self.finish_if_sent(&mut cx.io);
     }
 
     fn has_room_for_slice(&self) -> bool {
@@ -110,13 +110,14 @@ impl PushPull {
 }
 
 impl Protocol {
-    pub(super) fn send_open(&mut self, stream: StreamId, now: Now) {
-        self.retire_if_due(now);
+    pub(super) fn send_open(&mut self, stream: StreamId) {
+        let now = self.cx.now;
+        self.retire_if_due();
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         let types = self.store.types();
         let open = ExchangeOpen {
             clock: self.store.clock(),
-            members: self.members.hash(),
+            members: self.cx.members.hash(),
             types: types
                 .iter()
                 .take(limits::TYPES_MAX)
@@ -138,33 +139,34 @@ impl Protocol {
         self.restored.writes.add_collected(&mut packet);
         exchange.announced_past = self.restored.file.has_past(&self.sync_state);
         if exchange.announced_past {
-            let retired = self.restored.file.retired(&self.io, &self.store, &self.sync_state, now);
+            let retired = self.restored.file.retired(&self.cx.io, &self.store, &self.sync_state, now);
             packet.push(kind::RETIRED, &retired);
         }
         add_leases(&self.store, &mut packet, now);
         packet.push(kind::WALL_CLOCK, &WallClock { wall_ms: now.wall_ms });
-        exchange.frame(&mut self.io, &self.members, packet);
-        restart_stall_timer(&mut self.io, stream, now);
+        exchange.frame(&mut self.cx, packet);
+        restart_stall_timer(&mut self.cx, stream);
     }
 
     /// Sends slices of the delta until the window is full.
-    pub(super) fn send_delta(&mut self, stream: StreamId, now: Now) {
+    pub(super) fn send_delta(&mut self, stream: StreamId) {
         while let Some(exchange) = self.sync.exchanges.get_mut(&stream)
             && exchange.has_room_for_slice()
             && let Some(mut plan) = exchange.plan.take()
         {
             let peer = exchange.peer.clone();
-            let frames = self.next_frames(&peer, &mut plan, now);
+            let frames = self.next_frames(&peer, &mut plan);
             if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                 exchange.plan = Some(plan);
-                exchange.send_slice(&mut self.io, &self.members, frames);
+                exchange.send_slice(&mut self.cx, frames);
             }
         }
-        self.end_if_complete(stream, now);
+        self.end_if_complete(stream);
     }
 
-    pub(super) fn end_if_complete(&mut self, stream: StreamId, now: Now) {
-        let Some(mut exchange) = self.sync.take_complete(&mut self.io, stream) else { return };
+    pub(super) fn end_if_complete(&mut self, stream: StreamId) {
+        let now = self.cx.now;
+        let Some(mut exchange) = self.sync.take_complete(&mut self.cx.io, stream) else { return };
         #[cfg(feature = "metrics")]
         crate::proto::Sample::Exchange {
             took: now.time.since(exchange.begun),
@@ -172,48 +174,44 @@ impl Protocol {
             received: exchange.brought,
         }
         .keep_in(&mut self.samples);
-        self.drop_future_entries(&exchange, now);
+        self.drop_future_entries(&exchange);
         if self.sync.divergence.take_follow_up(&exchange.peer, now) {
-            self.begin_exchange(&exchange.peer, now);
+            self.begin_exchange(&exchange.peer);
         }
         let has_state = !exchange.is_withheld();
         if has_state && let Some(memory) = &exchange.memory {
             let is_refused = |of: &StateType| exchange.refused.keys().any(|(refused, ..)| refused == of);
-            self.adopt_memory(
-                memory,
-                |core, of| core.members.signs_alike(&core.config, of, &exchange.peer) && !is_refused(of),
-                now,
-            );
+            self.adopt_memory(memory, |core, of| core.cx.signs_alike(of, &exchange.peer) && !is_refused(of));
         }
         let refused = std::mem::take(&mut exchange.refused_orders);
         let lacks_orders = refused.is_visible() && !exchange.unsynced;
-        if self.config.roles.is_enforcing()
+        if self.cx.config.roles.is_enforcing()
             && let Some(asked) = exchange.asked
         {
-            self.take_ballot(&exchange.peer, refused, asked, !exchange.unsynced, now);
+            self.take_ballot(&exchange.peer, refused, asked, !exchange.unsynced);
         }
         let is_progress = if !has_state || self.sync_state.is_synced() {
             false
         } else if lacks_orders {
-            self.bootstrap.note_refused_orders(&mut self.io, exchange.peer, now)
+            self.bootstrap.note_refused_orders(&mut self.cx, exchange.peer)
         } else {
             self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced)
         };
-        self.check_synced(now);
+        self.check_synced();
         if exchange.is_covered {
-            self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever
+            self.retire_epochs(); // or slower peers and this node would return entries to each other for ever
         }
         if !exchange.unsynced {
             self.restored.file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now);
-            self.adopt_records(now);
+            self.adopt_records();
         }
         if !self.sync_state.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
             let wait =
-                if is_progress && self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
-            self.io.timers.set_by(Timer::PushPull, now.time + wait);
+                if is_progress && self.cx.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
+            self.cx.io.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::{Exchange, PushPull};
-use crate::proto::{Io, Protocol, Time, Timer, sync_state::QUIET};
+use crate::proto::{Context, Io, Protocol, Time, Timer, sync_state::QUIET};
 use crate::wire::StreamId;
 
 /// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer is asked too.
@@ -72,8 +72,8 @@ impl Transfer {
 impl Protocol {
     /// Sends the wants of the exchanges whose turn has come.
     pub(in crate::proto) fn ask_next(&mut self) {
-        self.sync.end_trial(&mut self.io);
-        while let Some(stream) = self.sync.take_turn(&mut self.io) {
+        self.sync.end_trial(&mut self.cx.io);
+        while let Some(stream) = self.sync.take_turn(&mut self.cx.io) {
             self.send_wants(stream);
         }
     }
@@ -155,28 +155,29 @@ impl PushPull {
 
     /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the initial sync with the
     /// records that it has brought.
-    pub(super) fn on_delta_complete(&mut self, io: &mut Io, stream: StreamId, is_synced: bool, now: Time) {
+    pub(super) fn on_delta_complete(&mut self, cx: &mut Context, stream: StreamId, is_synced: bool) {
         let Some(complete) = self.exchanges.get_mut(&stream) else { return };
         complete.heard_all = true;
         let brought = complete.progress.received();
         if brought < TRANSFER_MIN || is_synced {
             return;
         }
-        let is_slow = |it: &Exchange| it.awaits_delta() && it.rate(now) < WAIT_FOR_RATE;
+        let is_slow = |it: &Exchange| it.awaits_delta() && it.rate(cx.now.time) < WAIT_FOR_RATE;
         for overtaken in self.streams_where(|it| is_slow(it) && it.progress.partial < brought) {
-            self.refuse(io, overtaken);
+            self.refuse(&mut cx.io, overtaken);
         }
     }
 
     /// Aborts the oldest inbound exchange that must yield. One transfer is spared, since a frame may take minutes on a
     /// slow link; the other place still changes hands.
-    pub(super) fn end_longest(&mut self, io: &mut Io, now: Time) -> bool {
+    pub(super) fn end_longest(&mut self, cx: &mut Context) -> bool {
         let inbound = self.exchanges.iter().filter(|(_, exchange)| exchange.inbound);
-        let transfers = inbound.clone().filter(|(_, it)| it.transfers(now));
+        let transfers = inbound.clone().filter(|(_, it)| it.transfers(cx.now.time));
         let spared = transfers.min_by_key(|(_, exchange)| exchange.begun).map(|(stream, _)| stream);
-        let long = inbound.filter(|(stream, it)| Some(*stream) != spared && now.since(it.begun) >= YIELDS);
+        let long =
+            inbound.filter(|(stream, it)| Some(*stream) != spared && cx.now.time.since(it.begun) >= YIELDS);
         let Some((&stream, _)) = long.min_by_key(|(_, exchange)| exchange.begun) else { return false };
-        self.refuse(io, stream);
+        self.refuse(&mut cx.io, stream);
         true
     }
 }

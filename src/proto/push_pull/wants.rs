@@ -7,7 +7,7 @@ use super::{ENTRIES_MAX, Exchange, REFUSED_MAX};
 use crate::proto::membership::table::members::MEMBERS_MAX;
 use crate::proto::records::expiry_guesses::ExpiryGuesses;
 use crate::proto::unknown_roots::UnknownRoots;
-use crate::proto::{EntryKey, Io, Members, Protocol, Ranges, Store, Vector, store::BlockSums};
+use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::BlockSums};
 use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
 use crate::{NodeId, StateType};
 
@@ -44,42 +44,43 @@ impl Protocol {
     /// Sends the version vectors of the types whose digests differ.
     pub(super) fn send_wants(&mut self, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
-        let disabled = self.members.get(&exchange.peer).map(|member| &member.notes().disabled);
-        let roles = &self.config.roles;
+        let disabled = self.cx.members.get(&exchange.peer).map(|member| &member.notes().disabled);
         let orphans = &self.guard.orphans;
         // The peer may have a valid signature for an orphan. A joiner's first peer can choose which orders to withhold, and
         // so can make its digest match.
         let is_doubted = |of: &StateType| {
-            orphans.of_type(of).is_some() || roles.enforces(of.as_str()) && !self.sync_state.is_synced()
+            orphans.of_type(of).is_some()
+                || self.cx.config.roles.enforces(of.as_str()) && !self.sync_state.is_synced()
         };
         let mut types = exchange.differing_types(&self.store, &self.restored.guesses, is_doubted);
         types.retain(|of| {
             disabled.is_none_or(|disabled| !disabled.contains(of))
-                && self.members.signs_alike(&self.config, of, &exchange.peer)
+                && self.cx.signs_alike(of, &exchange.peer)
                 && !self.sync_state.is_purging(of)
         });
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        let io = &mut self.io;
-        let members = &self.members;
         let store = &self.store;
-        exchange.asked = Some(io.entered);
+        exchange.asked = Some(self.cx.io.entered);
         exchange.progress.note_asked();
-        let members_differ = exchange.opened.as_ref().is_some_and(|open| open.members != members.hash());
+        let members_differ =
+            exchange.opened.as_ref().is_some_and(|open| open.members != self.cx.members.hash());
         if members_differ && !exchange.sent_rows {
-            exchange.send_rows(io, members);
+            exchange.send_rows(&mut self.cx);
         }
-        let vector =
-            |of: &StateType| if roles.enforces(of.as_str()) { store.held_dots(of) } else { store.vector(of) };
+        let vector = |of: &StateType| {
+            if self.cx.config.roles.enforces(of.as_str()) { store.held_dots(of) } else { store.vector(of) }
+        };
         let mut vectors: Vec<_> = types.iter().map(|of| (of.clone(), vector(of))).collect();
         for (of, vector) in &mut vectors {
-            if !roles.enforces(of.as_str()) {
+            if !self.cx.config.roles.enforces(of.as_str()) {
                 exchange.ask_again_for(self.restored.guesses.dots(of), of, vector);
             }
             exchange.ask_again_for(orphans.of_type(of).cloned().unwrap_or_default(), of, vector);
         }
-        exchange.send_vectors(io, members, store, &self.unknown, vectors);
-        let mut compared = self.sync.divergence.begin_to_compare(exchange, members, &types, io.entered);
-        exchange.send_holdings(io, members, store, &mut compared);
+        exchange.send_vectors(&mut self.cx, store, &self.unknown, vectors);
+        let mut compared =
+            self.sync.divergence.begin_to_compare(exchange, &self.cx.members, &types, self.cx.io.entered);
+        exchange.send_holdings(&mut self.cx, store, &mut compared);
         let wants = Wants {
             types: types.iter().map(Into::into).collect(),
             digests: types.iter().map(|of| store.digest(of)).collect(),
@@ -87,8 +88,8 @@ impl Protocol {
             last: true,
             ..Wants::default()
         };
-        exchange.frame_wants(io, members, &wants);
-        exchange.finish_if_sent(io);
+        exchange.frame_wants(&mut self.cx, &wants);
+        exchange.finish_if_sent(&mut self.cx.io);
     }
 }
 
@@ -120,8 +121,7 @@ impl Exchange {
     /// Sends version vectors, each entry with the hash of its stored records.
     fn send_vectors(
         &mut self,
-        io: &mut Io,
-        members: &Members,
+        cx: &mut Context,
         store: &Store,
         unknown: &UnknownRoots,
         mut vectors: Vec<(StateType, Vector)>,
@@ -133,7 +133,7 @@ impl Exchange {
         };
         for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
             let stays = vectors.iter().map(stays).collect();
-            self.frame_wants(io, members, &Wants { vectors, stays, ..Wants::default() });
+            self.frame_wants(cx, &Wants { vectors, stays, ..Wants::default() });
         }
     }
 
@@ -160,13 +160,7 @@ impl Exchange {
     }
 
     /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers that do not fit.
-    fn send_holdings(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        store: &Store,
-        compared: &mut Vec<StateType>,
-    ) {
+    fn send_holdings(&mut self, cx: &mut Context, store: &Store, compared: &mut Vec<StateType>) {
         let mut held = Vec::new();
         let mut sums = Vec::new();
         let mut entries = 0;
@@ -187,15 +181,15 @@ impl Exchange {
             compared.push(of);
         }
         for held in frames_of_dots(held, ENTRIES_SENT) {
-            self.frame_wants(io, members, &Wants { held, ..Wants::default() });
+            self.frame_wants(cx, &Wants { held, ..Wants::default() });
         }
         for sums in frames_of_sums(sums) {
-            self.frame_wants(io, members, &Wants { sums, ..Wants::default() });
+            self.frame_wants(cx, &Wants { sums, ..Wants::default() });
         }
     }
 
-    pub(super) fn frame_wants(&mut self, io: &mut Io, members: &Members, wants: &Wants) {
-        self.frame(io, members, Packet::of(kind::WANTS, wants));
+    pub(super) fn frame_wants(&mut self, cx: &mut Context, wants: &Wants) {
+        self.frame(cx, Packet::of(kind::WANTS, wants));
     }
 
     /// Adds a frame of the peer's wants.

@@ -112,12 +112,7 @@ impl ExpiryGuesses {
 
 impl Protocol {
     /// Takes the remaining times from a slice of a synced peer's delta.
-    pub(in crate::proto) fn correct_guesses<K, B>(
-        &mut self,
-        place: &EntryKey,
-        sent: &[WireRecord<K, B>],
-        now: Now,
-    ) {
+    pub(in crate::proto) fn correct_guesses<K, B>(&mut self, place: &EntryKey, sent: &[WireRecord<K, B>]) {
         let Some(saved) = self.restored.guesses.saved.get_mut(place) else { return };
         let mut answered = Vec::new();
         for theirs in sent {
@@ -125,10 +120,10 @@ impl Protocol {
             if let Some(ttl_ms) = ttl_ms
                 && let Some(own) = saved.remove(&theirs.seq)
             {
-                answered.push(with_ttl(own, ttl_ms, now));
+                answered.push(with_ttl(own, ttl_ms, self.cx.now));
             }
         }
-        let effects = self.restored.guesses.retime(&mut self.store, place, answered, now);
+        let effects = self.restored.guesses.retime(&mut self.store, place, answered, self.cx.now);
         self.perform_effects(effects);
     }
 
@@ -149,15 +144,17 @@ impl Protocol {
     }
 
     /// Makes old guesses final: the records that were left out become tombstones.
-    pub(in crate::proto) fn sweep_guesses(&mut self, now: Now) {
-        if !self.sync_state.is_synced() || now.time.since(self.restored.guesses.restored) < FINAL_AFTER {
+    pub(in crate::proto) fn sweep_guesses(&mut self) {
+        if !self.sync_state.is_synced()
+            || self.cx.now.time.since(self.restored.guesses.restored) < FINAL_AFTER
+        {
             return;
         }
         for (place, saved) in std::mem::take(&mut self.restored.guesses).saved {
             // As tombstones, so that no reader sees them for a moment.
             let ended = |own| WireRecord { deleted: true, ttl_ms: Some(millis(FINAL_AFTER)), ..own };
             let ended = saved.into_values().map(ended).collect();
-            let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, ended, now);
+            let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, ended, self.cx.now);
             self.perform_effects(effects);
         }
     }

@@ -15,14 +15,9 @@ fn is_far_ahead(version: u64, now: Now) -> bool {
 
 impl Protocol {
     /// Verifies and merges records. Returns the refused sequence numbers.
-    pub(in crate::proto) fn take_records(
-        &mut self,
-        from: &NodeId,
-        mut batch: RecordBatch,
-        now: Now,
-    ) -> Vec<u64> {
-        let mut refused = self.verify_batch(from, &mut batch, RecordPath::Direct, now);
-        refused.extend(self.merge_records(from, &batch, now));
+    pub(in crate::proto) fn take_records(&mut self, from: &NodeId, mut batch: RecordBatch) -> Vec<u64> {
+        let mut refused = self.verify_batch(from, &mut batch, RecordPath::Direct);
+        refused.extend(self.merge_records(from, &batch));
         refused
     }
 
@@ -31,39 +26,39 @@ impl Protocol {
         &mut self,
         from: &NodeId,
         batch: &RecordBatch<WireRecord<K, B>>,
-        now: Now,
     ) -> Vec<u64> {
+        let now = self.cx.now;
         if batch.source == *from && batch.records.iter().any(|record| is_far_ahead(record.version, now)) {
-            self.io.on_violation(from, "a version that no clock of the cluster can have come to");
+            self.cx.io.on_violation(from, "a version that no clock of the cluster can have come to");
         }
-        if self.members.is_beyond_claim(&batch.source, batch.epoch) {
-            self.io.counters.records_refused += batch.records.len() as u64;
-            self.sync_early(from, now); // the records may have overtaken the claim
+        if self.cx.members.is_beyond_claim(&batch.source, batch.epoch) {
+            self.cx.io.counters.records_refused += batch.records.len() as u64;
+            self.sync_early(from); // the records may have overtaken the claim
             return batch.records.iter().map(|record| record.seq).collect();
         }
         if self.store.is_crowded() {
             let of = StateType::from(&batch.state_type);
-            reserve_entry(&mut self.store, &self.members, &of, &batch.source, batch.epoch);
+            reserve_entry(&mut self.store, &self.cx.members, &of, &batch.source, batch.epoch);
         }
         self.before_merge(from, batch);
         let mut effects = Vec::new();
         let outcome = self.store.merge(batch, now, &mut effects);
-        if outcome.known > 0 && self.config.roles.enforces(&batch.state_type.name) {
+        if outcome.known > 0 && self.cx.config.roles.enforces(&batch.state_type.name) {
             // The record that once replaced one of these may have been overruled.
             let healed = self.store.heal(batch, now, &mut effects);
-            self.io.counters.records_healed += healed;
+            self.cx.io.counters.records_healed += healed;
         }
         if let Some(written_ms) = outcome.written_ms.filter(|written_ms| *written_ms > now.wall_ms) {
-            self.wrong_clocks.compare(&mut self.io, &batch.source, written_ms, now);
+            self.wrong_clocks.compare(&mut self.cx, &batch.source, written_ms);
         }
-        self.io.counters.records_accepted += outcome.accepted;
-        self.io.counters.records_superseded += outcome.superseded;
-        self.io.counters.records_known += outcome.known;
-        self.io.counters.records_refused += outcome.refused.len() as u64;
+        self.cx.io.counters.records_accepted += outcome.accepted;
+        self.cx.io.counters.records_superseded += outcome.superseded;
+        self.cx.io.counters.records_known += outcome.known;
+        self.cx.io.counters.records_refused += outcome.refused.len() as u64;
         if outcome.new_dots
             && let Some(state_type) = self.store.kept_type(&batch.state_type)
         {
-            self.on_new_dots(&state_type, &batch.source, batch.epoch, now);
+            self.on_new_dots(&state_type, &batch.source, batch.epoch);
         }
         #[cfg(feature = "metrics")]
         // The records of the initial sync are old, and would distort the histogram.
@@ -75,11 +70,11 @@ impl Protocol {
         }
         self.perform_effects(effects);
         if outcome.rewritten {
-            self.note_own_write(&StateType::from(&batch.state_type), now);
-            self.flush_soon(now);
+            self.note_own_write(&StateType::from(&batch.state_type));
+            self.flush_soon();
         }
         if outcome.forged {
-            self.raise_epoch_for_records(from, batch.epoch, now);
+            self.raise_epoch_for_records(from, batch.epoch);
         }
         outcome.refused
     }

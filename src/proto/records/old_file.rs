@@ -150,17 +150,11 @@ fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> 
 
 impl Protocol {
     /// Drops the restored entries that a peer has retired, given its vector.
-    pub(in crate::proto) fn drop_retired(
-        &mut self,
-        of: &StateType,
-        memory: &PeerMemory,
-        theirs: &Vector,
-        now: Now,
-    ) {
-        let unchecked = self.restored.file.unchecked_since(&self.store, &self.sync_state, now);
+    pub(in crate::proto) fn drop_retired(&mut self, of: &StateType, memory: &PeerMemory, theirs: &Vector) {
+        let unchecked = self.restored.file.unchecked_since(&self.store, &self.sync_state, self.cx.now);
         let Some(((from, to), times)) = unchecked.zip(memory.types.get(of)) else { return };
         let Some((first, _)) = times.iter().find(|(lo, hi)| *lo <= to && from <= *hi) else { return };
-        let members = &self.members;
+        let members = &self.cx.members;
         let runs = |source: &NodeId, epoch| {
             members.get(source).is_some_and(|it| it.is_live() && it.body.epoch == epoch)
         };
@@ -172,7 +166,7 @@ impl Protocol {
         };
         self.restored.guesses.forget(of, is_gone);
         let dropped = self.store.drop_entries(of, is_gone);
-        self.io.counters.records_bygone += dropped.len() as u64;
+        self.cx.io.counters.records_bygone += dropped.len() as u64;
         self.emit_deleted(dropped);
     }
 
@@ -181,11 +175,10 @@ impl Protocol {
         &mut self,
         memory: &PeerMemory,
         has_all: impl Fn(&Self, &StateType) -> bool,
-        now: Now,
     ) {
         for (of, times) in &memory.types {
             if has_all(self, of) {
-                self.store.adopt_retired(of, times, now);
+                self.store.adopt_retired(of, times, self.cx.now);
             }
         }
     }

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::store::lamport;
-use crate::proto::{Io, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms};
+use crate::proto::{Context, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms};
 use crate::wire::{Collected, Packet, kind};
 use crate::{StateType, SyncableState, Value};
 
@@ -37,23 +37,21 @@ impl OldWrites {
     /// Takes the records out of a batch that are deleted, or may be. Returns how many were deferred.
     pub(super) fn screen(
         &mut self,
-        io: &mut Io,
+        cx: &mut Context,
         store: &Store,
-        members: &Members,
         sync: &SyncState,
         states: &mut Vec<SyncableState>,
-        now: Now,
     ) -> usize {
-        let limit_ms = store.tombstones_reach_ms(now);
+        let limit_ms = store.tombstones_reach_ms(cx.now);
         // Only its owner deletes a per-node record.
         let is_old = |record: &mut SyncableState| {
-            is_before(record, limit_ms, now) && !record.deleted && !record.state_type.is_per_node()
+            is_before(record, limit_ms, cx.now) && !record.deleted && !record.state_type.is_per_node()
         };
         let old: Vec<_> = states.extract_if(.., is_old).collect();
         if old.is_empty() {
             return 0;
         }
-        self.note_collected(store, members);
+        self.note_collected(store, &cx.members);
         let mut deferred = 0;
         for record in old {
             if !sync.is_synced() || sync.is_purging(&record.state_type) {
@@ -61,15 +59,15 @@ impl OldWrites {
                     deferred += 1;
                 }
             } else if store.place_of(&record.state_type, &record.key, &record.source_node).is_none()
-                && self.has_forgotten(members, &record.state_type, limit_ms)
+                && self.has_forgotten(&cx.members, &record.state_type, limit_ms)
             {
-                io.counters.records_bygone += 1;
-                io.outputs.push_back(Output::Apply(record.gone().into()));
+                cx.io.counters.records_bygone += 1;
+                cx.io.outputs.push_back(Output::Apply(record.gone().into()));
             } else {
                 states.push(record);
             }
         }
-        self.plan_deferred(io, sync, now);
+        self.plan_deferred(cx, sync);
         deferred
     }
 
@@ -83,9 +81,9 @@ impl OldWrites {
         wins
     }
 
-    fn plan_deferred(&self, io: &mut Io, sync: &SyncState, now: Now) {
+    fn plan_deferred(&self, cx: &mut Context, sync: &SyncState) {
         if sync.is_synced() && !self.deferred.is_empty() {
-            io.timers.set_by(Timer::Deferred, now.time + PAUSE);
+            cx.io.timers.set_by(Timer::Deferred, cx.now.time + PAUSE);
         }
     }
 }
@@ -161,7 +159,7 @@ impl Protocol {
     }
 
     /// Performs a page of the deferred writes, once the node is synced.
-    pub(in crate::proto) fn write_deferred(&mut self, now: Now) {
+    pub(in crate::proto) fn write_deferred(&mut self) {
         let page = std::iter::from_fn(|| self.restored.writes.deferred.pop_first()).take(PAGE_LEN);
         let mut page: Vec<_> = page.map(|(_, record)| record).collect();
         page.retain(|record| {
@@ -170,17 +168,17 @@ impl Protocol {
                 && (!record.deleted || self.store.is_live(state_type, key, source_node))
         });
         for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
-            if self.check_many(of_type, now).is_err() {
-                self.io.counters.records_refused += of_type.len() as u64; // the sync has used up the types
+            if self.check_many(of_type, self.cx.now).is_err() {
+                self.cx.io.counters.records_refused += of_type.len() as u64; // the sync has used up the types
                 continue;
             }
-            self.take_many(of_type.to_vec(), now);
+            self.take_many(of_type.to_vec(), self.cx.now);
         }
         // The provider has received the removed records from peers meanwhile.
         page.retain(|record| {
             record.deleted && !self.store.is_live(&record.state_type, &record.key, &record.source_node)
         });
-        self.io.outputs.extend(page.into_iter().map(|record| Output::Apply(record.into())));
-        self.restored.writes.plan_deferred(&mut self.io, &self.sync_state, now);
+        self.cx.io.outputs.extend(page.into_iter().map(|record| Output::Apply(record.into())));
+        self.restored.writes.plan_deferred(&mut self.cx, &self.sync_state);
     }
 }

@@ -31,7 +31,7 @@ impl Protocol {
     pub(in crate::proto) fn perform_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Apply(records) => self.io.outputs.push_back(Output::Apply(records)),
+                Effect::Apply(records) => self.cx.io.outputs.push_back(Output::Apply(records)),
                 Effect::Change(change) => {
                     let mut is_shown =
                         change.record().is_none_or(|record| self.store.is_kept(&record.state_type));
@@ -39,35 +39,35 @@ impl Protocol {
                         change.record().filter(|record| record.state_type.stops_counting_at_death());
                     if let Some(SyncableState { state_type, key, source_node, .. }) = register {
                         let epoch = self.store.register_epoch(state_type, key, source_node).unwrap_or(0);
-                        self.io.outputs.push_back(Output::Stored(change.clone(), epoch));
+                        self.cx.io.outputs.push_back(Output::Stored(change.clone(), epoch));
                         is_shown &= self.is_visible(state_type, source_node, epoch);
                     }
                     if is_shown {
-                        self.io.outputs.push_back(Output::Change(change));
+                        self.cx.io.outputs.push_back(Output::Change(change));
                     }
                 }
             }
         }
         if let Some(at) = self.store.next_expiry() {
-            self.io.timers.set_by(Timer::Expire, at);
+            self.cx.io.timers.set_by(Timer::Expire, at);
         }
     }
 
-    pub(in crate::proto) fn expire(&mut self, now: Now) {
+    pub(in crate::proto) fn expire(&mut self) {
         let mut effects = Vec::new();
-        self.store.expire(now, &mut effects);
+        self.store.expire(self.cx.now, &mut effects);
         self.perform_effects(effects);
     }
 }
 
 /// Types that are switched off and on.
 impl Protocol {
-    pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, on: bool, now: Now) {
+    pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, on: bool) {
         if on {
             self.store.set_kept(state_type, true);
             for (new, epoch) in self.store.of_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
-                    self.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
+                    self.cx.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
             return;
@@ -75,7 +75,7 @@ impl Protocol {
         if state_type.stops_counting_at_death() {
             // Otherwise this node's observations would go stale but stay in effect on peers.
             for (own, _) in self.store.of_source(state_type, &self.me) {
-                self.remove(state_type, &own.key, now);
+                self.remove(state_type, &own.key, self.cx.now);
             }
         }
         self.store.set_kept(state_type, false);
@@ -94,7 +94,7 @@ impl Protocol {
     /// Reports records that went without a tombstone, each with its epoch, to their provider and as dropped.
     pub(in crate::proto) fn emit_deleted(&mut self, dropped: impl IntoIterator<Item = (SyncableState, u64)>) {
         for (old, epoch) in dropped {
-            self.io.outputs.push_back(Output::Apply(old.gone().into()));
+            self.cx.io.outputs.push_back(Output::Apply(old.gone().into()));
             self.emit_dropped(old, epoch);
         }
     }
@@ -102,10 +102,10 @@ impl Protocol {
     /// Reports a dropped record to the tables, and to readers if it was visible.
     fn emit_dropped(&mut self, old: SyncableState, epoch: u64) {
         if old.state_type.stops_counting_at_death() {
-            self.io.outputs.push_back(Output::Stored(StateChange::Removed { old: old.clone() }, epoch));
+            self.cx.io.outputs.push_back(Output::Stored(StateChange::Removed { old: old.clone() }, epoch));
         }
         if self.is_visible(&old.state_type, &old.source_node, epoch) {
-            self.io.outputs.push_back(Output::Change(StateChange::Removed { old }));
+            self.cx.io.outputs.push_back(Output::Change(StateChange::Removed { old }));
         }
     }
 }
@@ -194,7 +194,11 @@ impl Protocol {
             NodeStatus::Left => owner.body.node_id == self.me,
         };
         !state_type.stops_counting_at_death()
-            || self.members.get(source).is_some_and(|owner| may_be_alive(owner) && epoch >= owner.body.epoch)
+            || self
+                .cx
+                .members
+                .get(source)
+                .is_some_and(|owner| may_be_alive(owner) && epoch >= owner.body.epoch)
     }
 
     /// The members with matching tags. Changes with [`Protocol::presence_revision`].
@@ -215,12 +219,12 @@ impl Protocol {
             };
             (id.clone(), presence)
         };
-        self.members.iter().filter(|(_, member)| fits(&member.body.tags)).map(presence).collect()
+        self.cx.members.iter().filter(|(_, member)| fits(&member.body.tags)).map(presence).collect()
     }
 
     /// A number that grows with every change of membership or status.
     pub(crate) fn presence_revision(&self) -> u64 {
-        self.members.revision()
+        self.cx.members.revision()
     }
 
     /// Runs a change to members, and reports the registers that it hides or reveals.
@@ -231,12 +235,12 @@ impl Protocol {
             let after = visible_registers(self, id);
             for (register, old) in &before {
                 if !after.contains_key(register) {
-                    self.io.outputs.push_back(Output::Change(StateChange::Removed { old: old.clone() }));
+                    self.cx.io.outputs.push_back(Output::Change(StateChange::Removed { old: old.clone() }));
                 }
             }
             for (register, new) in after {
                 if !before.contains_key(&register) {
-                    self.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
+                    self.cx.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
         }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::{signatures::RecordPath, signing::RecordKey, slow_key::SigningQueue};
-use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer, store::SourceCursor};
+use crate::proto::{Context, Protocol, Store, Time, Timer, store::SourceCursor};
 use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
 use crate::{NodeId, StateType};
@@ -51,49 +51,50 @@ struct Pull {
 
 impl Protocol {
     /// After a certificate change: resends local records, and has cached chains verified against the new roots.
-    pub(in crate::proto) fn re_sign_records(&mut self, now: Now) {
-        if self.config.signs_nothing() {
+    pub(in crate::proto) fn re_sign_records(&mut self) {
+        if self.cx.config.signs_nothing() {
             return;
         }
         if self.crypto.is_slow() {
             self.signatures.queue.take_back();
             // Records are sent with their old signatures until it is their turn.
-            let former = (self.me.clone(), self.members.me().signed.chain_hash);
-            if let Some(chain) = self.signatures.chains.get(&self.members, &former) {
-                self.signatures.chains.keep(&self.store, &self.members, &former, chain);
+            let former = (self.me.clone(), self.cx.members.me().signed.chain_hash);
+            if let Some(chain) = self.signatures.chains.get(&self.cx.members, &former) {
+                self.signatures.chains.keep(&self.store, &self.cx.members, &former, chain);
             }
         } else {
             self.signatures.queue = SigningQueue::default();
         }
         self.signatures.change_identity();
-        self.renewal.restart(&mut self.io, &self.store, &self.config, now.time);
+        let now = self.cx.now.time;
+        self.renewal.restart(&mut self.cx, &self.store, now);
     }
 
     /// Queues the next page of local records to be signed and sent again.
-    pub(in crate::proto) fn resend_page(&mut self, now: Now) {
+    pub(in crate::proto) fn resend_page(&mut self) {
         if self.store.unspread_bytes() + self.signatures.queue.bytes() < RESEND_ROOM
             && let Some((of, first)) = self.renewal.unsent.pop_front()
         {
-            let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
+            let key = RecordKey::new(&self.cx, &*self.crypto);
             if let Some(next) = self.store.resend_page(&of, first, key.chain_hash()) {
                 self.renewal.unsent.push_front((of, next));
             }
-            self.flush_soon(now);
+            self.flush_soon();
         }
         if !self.renewal.unsent.is_empty() {
-            self.io.timers.set(Timer::Resend, now.time + PAGE_PAUSE);
+            self.cx.io.timers.set(Timer::Resend, self.cx.now.time + PAGE_PAUSE);
         }
     }
 
     /// Pulls a page of records of each writer that is due.
-    pub(in crate::proto) fn pull_renewals(&mut self, now: Now) {
-        for Pull { peer, dots } in self.renewal.take_pulls(&mut self.io, &self.store, &self.members, now) {
+    pub(in crate::proto) fn pull_renewals(&mut self) {
+        for Pull { peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
             let peer = match peer {
                 Some(likely) => Some(likely),
-                None => self.members.some_alive(&mut self.io.rng, 1, &BTreeSet::new()).pop(),
+                None => self.cx.members.some_alive(&mut self.cx.io.rng, 1, &BTreeSet::new()).pop(),
             };
             if let Some(peer) = peer {
-                self.io.send_part(&self.members, &peer, kind::PULL, &dots);
+                self.cx.send_part(&peer, kind::PULL, &dots);
             }
         }
     }
@@ -101,70 +102,56 @@ impl Protocol {
 
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
-    pub(super) fn restart(&mut self, io: &mut Io, store: &Store, config: &ProtocolConfig, at: Time) {
-        let types = store.types().into_iter().filter(|of| config.signs(of.as_str()));
+    pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, at: Time) {
+        let types = store.types().into_iter().filter(|of| cx.config.signs(of.as_str()));
         self.unsent = types.map(|of| (of, 0)).collect();
-        io.timers.set(Timer::Resend, at);
+        cx.io.timers.set(Timer::Resend, at);
     }
 
     /// Finds the members with records that the certificate of their claim has not signed.
-    pub(in crate::proto) fn find_outdated(
-        &mut self,
-        io: &mut Io,
-        store: &Store,
-        members: &Members,
-        config: &ProtocolConfig,
-        now: Now,
-    ) {
-        if config.signs_nothing() {
+    pub(in crate::proto) fn find_outdated(&mut self, cx: &mut Context, store: &Store) {
+        if cx.config.signs_nothing() {
             return;
         }
-        let due = now.time + QUIET;
-        for (writer, chain_hash) in store.signers().filter(|(writer, _)| **writer != config.node_id) {
-            if members.get(writer).is_some_and(|member| member.signed.chain_hash != chain_hash) {
+        let due = cx.now.time + QUIET;
+        for (writer, chain_hash) in store.signers().filter(|(writer, _)| **writer != cx.config.node_id) {
+            if cx.members.get(writer).is_some_and(|member| member.signed.chain_hash != chain_hash) {
                 let fresh = Awaited { due, quiet: QUIET, next: None, helper: None };
                 let awaited = self.awaited.entry(writer.clone()).or_insert(fresh);
-                if members.is_live(writer) {
-                    awaited.due = awaited.due.min(now.time + QUIET_MAX); // it may have been gone
+                if cx.members.is_live(writer) {
+                    awaited.due = awaited.due.min(cx.now.time + QUIET_MAX); // it may have been gone
                 }
-                io.timers.set_by(Timer::PullRenewals, awaited.due);
+                cx.io.timers.set_by(Timer::PullRenewals, awaited.due);
             }
         }
     }
 
     /// Counts a replaced signature. After an answer the next pull follows at once; while the writer spreads, it waits.
-    pub(super) fn note_renewed(
-        &mut self,
-        io: &mut Io,
-        writer: &NodeId,
-        from: &NodeId,
-        way: RecordPath,
-        now: Now,
-    ) {
-        io.counters.records_renewed += 1;
+    pub(super) fn note_renewed(&mut self, cx: &mut Context, writer: &NodeId, from: &NodeId, way: RecordPath) {
+        cx.io.counters.records_renewed += 1;
         let Some(awaited) = self.awaited.get_mut(writer) else { return };
         awaited.quiet = QUIET;
         match way {
             RecordPath::Direct => {
-                awaited.due = now.time;
+                awaited.due = cx.now.time;
                 awaited.helper = Some(from.clone());
             }
             RecordPath::Spread | RecordPath::Resent => {
-                awaited.due = now.time + QUIET;
+                awaited.due = cx.now.time + QUIET;
                 awaited.helper = None;
             }
         }
-        io.timers.set_by(Timer::PullRenewals, awaited.due);
+        cx.io.timers.set_by(Timer::PullRenewals, awaited.due);
     }
 
     /// Returns the pulls that are due, and forgets the writers that have no old signature left.
-    fn take_pulls(&mut self, io: &mut Io, store: &Store, members: &Members, now: Now) -> Vec<Pull> {
+    fn take_pulls(&mut self, cx: &mut Context, store: &Store) -> Vec<Pull> {
         let mut pulls = Vec::new();
         self.awaited.retain(|writer, awaited| {
-            now.time < awaited.due || awaited.scan_page(store, members, writer, &mut pulls, now)
+            cx.now.time < awaited.due || awaited.scan_page(cx, store, writer, &mut pulls)
         });
         if let Some(due) = self.awaited.values().map(|awaited| awaited.due).min() {
-            io.timers.set(Timer::PullRenewals, due);
+            cx.io.timers.set(Timer::PullRenewals, due);
         }
         pulls
     }
@@ -172,28 +159,21 @@ impl Renewal {
 
 impl Awaited {
     /// Adds a pull if the next page has old signatures of the writer. Returns whether any may remain.
-    fn scan_page(
-        &mut self,
-        store: &Store,
-        members: &Members,
-        writer: &NodeId,
-        pulls: &mut Vec<Pull>,
-        now: Now,
-    ) -> bool {
-        let Some(member) = members.get(writer) else { return false };
+    fn scan_page(&mut self, cx: &Context, store: &Store, writer: &NodeId, pulls: &mut Vec<Pull>) -> bool {
+        let Some(member) = cx.members.get(writer) else { return false };
         let first = self.next.take();
         let page = store.outdated((writer, member.signed.chain_hash), first.as_ref(), PULL_MAX);
         self.next = page.next;
         if page.dots.is_empty() {
-            self.due = now.time + PAGE_PAUSE;
+            self.due = cx.now.time + PAGE_PAUSE;
             return first.is_some() || self.next.is_some(); // after the last page, the first again
         }
-        self.due = now.time + self.quiet;
+        self.due = cx.now.time + self.quiet;
         let longest = if member.is_live() { QUIET_MAX } else { QUIET_MAX_GONE };
         self.quiet = backoff::doubled(self.quiet, longest);
         // The writer is not dialled: all replicas might do so at once.
         let mut likely = self.helper.take().into_iter().chain([writer.clone()]);
-        let peer = likely.find(|peer| members.is_live(peer) && members.is_linked(peer));
+        let peer = likely.find(|peer| cx.members.is_live(peer) && cx.members.is_linked(peer));
         let dots = page.dots.iter().map(|((of, epoch), dots)| Dots::new(of, writer, *epoch, dots.to_wire()));
         pulls.push(Pull { peer, dots: DotList { dots: dots.collect() } });
         true

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::proto::{AHEAD_MAX_MS, Members, Now, Protocol, Store, Time, store::Attendance, time::millis};
+use crate::proto::{AHEAD_MAX_MS, Context, Now, Protocol, Store, Time, store::Attendance, time::millis};
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
@@ -44,17 +44,18 @@ impl Retirement {
     }
 
     /// Counts the members that are forgotten, or have been away for a quarter of the wait.
-    fn update_absence(&mut self, store: &Store, members: &Members, now: Now) -> u64 {
+    fn update_absence(&mut self, cx: &Context, store: &Store) -> u64 {
         let long = store.retirement_wait() / 4;
-        let away = members.others().filter(|(_, member)| member.status != NodeStatus::Alive);
-        let away = away.map(|(_, member)| member.since).filter(|since| now.time.since(*since) >= long);
-        let seen = away.chain(members.last_departure()).max().map(|since| absence_of(store, since, now));
+        let away = cx.members.others().filter(|(_, member)| member.status != NodeStatus::Alive);
+        let away = away.map(|(_, member)| member.since).filter(|since| cx.now.time.since(*since) >= long);
+        let seen =
+            away.chain(cx.members.last_departure()).max().map(|since| absence_of(store, since, cx.now));
         if self.absence_ms.is_none() {
-            self.founded = Some(now.time);
+            self.founded = Some(cx.now.time);
         }
         // Without a peer's date, anybody may have been a member until now.
-        let known = self.absence_ms.unwrap_or_else(|| store.calendar_ms(now));
-        let known = known.min(absence_of(store, now.time, now)); // a later date came from a wrong clock
+        let known = self.absence_ms.unwrap_or_else(|| store.calendar_ms(cx.now));
+        let known = known.min(absence_of(store, cx.now.time, cx.now)); // a later date came from a wrong clock
         *self.absence_ms.insert(known.max(seen.unwrap_or(0)))
     }
 
@@ -84,18 +85,19 @@ fn absence_of(store: &Store, since: Time, now: Now) -> u64 {
 
 impl Protocol {
     /// Retires the vector entries that are due.
-    pub(in crate::proto) fn retire_epochs(&mut self, now: Now) {
+    pub(in crate::proto) fn retire_epochs(&mut self) {
+        let now = self.cx.now;
         if !self.sync_state.is_synced() || !self.retirement.believe_clock(&self.store, now) {
             return;
         }
-        let absence_ms = self.retirement.update_absence(&self.store, &self.members, now);
+        let absence_ms = self.retirement.update_absence(&self.cx, &self.store);
         let wait = self.store.retirement_wait();
         self.retirement.round = self.store.retirement_round(now);
         // A member that speaks only wire version 1 would send back whatever is retired, in every exchange.
-        if self.members.others().any(|(_, member)| member.is_live() && !member.speaks_v2()) {
+        if self.cx.members.others().any(|(_, member)| member.is_live() && !member.speaks_v2()) {
             return;
         }
-        let members = &self.members;
+        let members = &self.cx.members;
         let me = &self.me;
         let member =
             |id: &NodeId| members.get(id).map(|member| (member.body.epoch, member.is_live() || id == me));
@@ -105,33 +107,33 @@ impl Protocol {
     }
 
     /// Retires ahead of the next sweep if a round has begun, so that digests agree with those of quicker peers.
-    pub(in crate::proto) fn retire_if_due(&mut self, now: Now) {
-        if self.retirement.round != self.store.retirement_round(now) {
-            self.retire_epochs(now);
+    pub(in crate::proto) fn retire_if_due(&mut self) {
+        if self.retirement.round != self.store.retirement_round(self.cx.now) {
+            self.retire_epochs();
         }
     }
 
     /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion can be outstanding.
-    pub(in crate::proto) fn adopt_records(&mut self, now: Now) {
+    pub(in crate::proto) fn adopt_records(&mut self) {
         if !self.sync_state.is_synced()
             || self.swim.leave.has_begun()
-            || !self.retirement.believe_clock(&self.store, now)
+            || !self.retirement.believe_clock(&self.store, self.cx.now)
             || self.store.has_unspread()
             || self.oldest_to_sign().is_some()
         {
             return;
         }
         let out_of_reach = |status| matches!(status, NodeStatus::Suspect | NodeStatus::Dead);
-        let unreachable = self.members.others().filter(|(_, member)| out_of_reach(member.status));
-        let unreachable = unreachable.map(|(_, member)| absence_of(&self.store, member.since, now)).max();
-        let absence_ms =
-            self.retirement.update_absence(&self.store, &self.members, now).max(unreachable.unwrap_or(0));
+        let unreachable = self.cx.members.others().filter(|(_, member)| out_of_reach(member.status));
+        let unreachable =
+            unreachable.map(|(_, member)| absence_of(&self.store, member.since, self.cx.now)).max();
+        let absence_ms = self.retirement.update_absence(&self.cx, &self.store).max(unreachable.unwrap_or(0));
         for of in self.store.types() {
             // The tombstones of a guarded type keep its entries anyway, and this run may lack the grant.
-            let is_guarded = self.config.roles.guards(of.as_str());
+            let is_guarded = self.cx.config.roles.guards(of.as_str());
             if !is_guarded && !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms) {
-                self.note_own_write(&of, now);
-                self.flush_soon(now);
+                self.note_own_write(&of);
+                self.flush_soon();
             }
         }
     }

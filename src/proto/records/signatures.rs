@@ -11,7 +11,7 @@ use super::signing::{KeyBackoff, signed_message};
 use super::{slow_key::SigningQueue, writer_chains::WriterChains};
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::{
-    CoreCrypto, Io, Members, Now, ProtoCounters, Protocol, ProtocolConfig, Store, Time, store::Alike,
+    Context, CoreCrypto, Members, Now, ProtoCounters, Protocol, ProtocolConfig, Store, Time, store::Alike,
 };
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
 use crate::{EventData, EventKind, NodeId, StateType};
@@ -120,11 +120,11 @@ impl Signatures {
         self.reported.retain(|_, at| now.since(*at) < REPORT_EVERY);
     }
 
-    fn report_forger(&mut self, io: &mut Io, sender: &NodeId, what: &str, now: Now) {
-        if self.reported.get(sender).is_none_or(|at| now.time.since(*at) >= REPORT_EVERY) {
-            self.reported.insert(sender.clone(), now.time);
+    fn report_forger(&mut self, cx: &mut Context, sender: &NodeId, what: &str) {
+        if self.reported.get(sender).is_none_or(|at| cx.now.time.since(*at) >= REPORT_EVERY) {
+            self.reported.insert(sender.clone(), cx.now.time);
             let data = EventData::Reason(format!("it sent {what}"));
-            io.event_data(EventKind::RecordForged, Some(sender.clone()), data, now);
+            cx.event_data(EventKind::RecordForged, Some(sender.clone()), data);
         }
     }
 }
@@ -137,32 +137,31 @@ impl Protocol {
         from: &NodeId,
         batch: &mut RecordBatch,
         way: RecordPath,
-        now: Now,
     ) -> Vec<u64> {
-        if !self.config.signs(&batch.state_type.name) {
+        if !self.cx.config.signs(&batch.state_type.name) {
             return Vec::new();
         }
         let Some(of) = self.store.kept_type(&batch.state_type) else { return Vec::new() };
         let mut refused = Vec::new();
-        let is_order = self.config.roles.guards(of.as_str());
+        let is_order = self.cx.config.roles.guards(of.as_str());
         let check = if is_order { Self::check_order } else { Self::check_record };
         for mut record in std::mem::take(&mut batch.records) {
-            match check(self, from, &of, batch, &mut record, way, now) {
+            match check(self, from, &of, batch, &mut record, way) {
                 Ok(()) => batch.records.push(record),
                 Err(RecordFault::Needless) => {}
-                Err(fault) if fault.tolerate(&self.config, &of, &mut record) => {
+                Err(fault) if fault.tolerate(&self.cx.config, &of, &mut record) => {
                     if is_order {
-                        self.io.counters.orders_tolerated += 1;
+                        self.cx.io.counters.orders_tolerated += 1;
                     }
                     batch.records.push(record);
                 }
                 Err(fault) => {
                     refused.push(record.seq);
-                    self.report_refusal(from, batch, &record, fault, way, now);
+                    self.report_refusal(from, batch, &record, fault, way);
                 }
             }
         }
-        if !refused.is_empty() || self.config.roles.enforces(of.as_str()) {
+        if !refused.is_empty() || self.cx.config.roles.enforces(of.as_str()) {
             batch.carried.clear(); // a refused record may have superseded these dots, and no signature covers them
         }
         refused
@@ -176,35 +175,34 @@ impl Protocol {
         record: &WireRecord,
         mut fault: RecordFault,
         way: RecordPath,
-        now: Now,
     ) {
         let source = &batch.source;
         let name = &batch.state_type.name;
         let of = StateType::from(&batch.state_type);
-        let is_order = self.config.roles.enforces(name);
+        let is_order = self.cx.config.roles.enforces(name);
         match fault {
             RecordFault::Unknown if !is_order => {
-                let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, now.time);
+                let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, self.cx.now.time);
                 if is_new {
-                    self.io.counters.records_unknown += 1;
+                    self.cx.io.counters.records_unknown += 1;
                 }
             }
             // Nodes in `report` still store the reports of runs with roles off.
             RecordFault::Unsigned
-                if !is_order && way != RecordPath::Spread && !self.config.signed.covers(name) =>
+                if !is_order && way != RecordPath::Spread && !self.cx.config.signed.covers(name) =>
             {
                 fault = RecordFault::Unproved;
             }
             RecordFault::Unproved | RecordFault::Mistimed => {}
-            _ => self.io.counters.orders_refused += u64::from(is_order),
+            _ => self.cx.io.counters.orders_refused += u64::from(is_order),
         }
         // A sender that does not require signatures or store the type has not verified the record.
-        if let Some(what) = fault.count(&mut self.io.counters)
-            && self.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of))
-            && (is_order || self.members.signs_alike(&self.config, &of, from))
+        if let Some(what) = fault.count(&mut self.cx.io.counters)
+            && self.cx.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of))
+            && (is_order || self.cx.signs_alike(&of, from))
         {
             let what = format!("a record of {source}, type {name:?}, key {:?}, {what}", record.key);
-            self.signatures.report_forger(&mut self.io, from, &what, now);
+            self.signatures.report_forger(&mut self.cx, from, &what);
         }
     }
 
@@ -215,16 +213,15 @@ impl Protocol {
         batch: &RecordBatch,
         record: &mut WireRecord,
         way: RecordPath,
-        now: Now,
     ) -> Result<(), RecordFault> {
-        let Some((proof, novelty)) = proof_to_verify(&self.store, &self.members, of, batch, record, way)?
+        let Some((proof, novelty)) = proof_to_verify(&self.store, &self.cx.members, of, batch, record, way)?
         else {
             return Ok(());
         };
-        self.verify_proof(from, batch, record, &proof, novelty == Novelty::Known, now)?;
+        self.verify_proof(from, batch, record, &proof, novelty == Novelty::Known)?;
         if novelty == Novelty::Renewed {
             self.store.set_proof(of, &record.key, (&batch.source, batch.epoch, record.seq), &record.proof);
-            self.renewal.note_renewed(&mut self.io, &batch.source, from, way, now);
+            self.renewal.note_renewed(&mut self.cx, &batch.source, from, way);
         }
         Ok(())
     }
@@ -238,8 +235,8 @@ impl Protocol {
         record: &mut WireRecord,
         proof: &Proof,
         is_charged: bool,
-        now: Now,
     ) -> Result<(), RecordFault> {
+        let now = self.cx.now;
         let limit = &mut self.swim.report_limit;
         let may = if is_charged { limit.take(from, now.time) } else { limit.has_token(from, now.time) };
         if !may {
@@ -251,15 +248,15 @@ impl Protocol {
             return Err(RecordFault::Forged);
         };
         let place = (batch.source.clone(), proof.chain_hash);
-        let Some(chain) = self.signatures.chains.verify(&*self.crypto, &self.store, &self.members, &place)
+        let Some(chain) = self.signatures.chains.verify(&*self.crypto, &self.store, &self.cx.members, &place)
         else {
             if self.unknown.has_met(&place.0, place.1, now.time) {
                 return Err(RecordFault::Unknown);
             }
-            self.signatures.chains.request(&mut self.io.peer(&self.members, from), place, now);
+            self.signatures.chains.request(&mut self.cx, from, place);
             return Err(RecordFault::Unproved);
         };
-        let message = signed_message(&self.config.cluster, batch, record, proof, &value);
+        let message = signed_message(&self.cx.config.cluster, batch, record, proof, &value);
         if !self.crypto.is_by(&chain, &message, &proof.signature) {
             limit.take(from, now.time);
             return Err(RecordFault::Forged);
@@ -268,25 +265,28 @@ impl Protocol {
     }
 
     /// Accepts a chain that was requested, or that precedes records in a push-pull.
-    pub(in crate::proto) fn on_chain(&mut self, from: &NodeId, sent: &Chain, in_exchange: bool, now: Now) {
+    pub(in crate::proto) fn on_chain(&mut self, from: &NodeId, sent: &Chain, in_exchange: bool) {
         let place = (sent.node_id.clone(), chain_hash(&sent.chain));
         let asked = self.signatures.chains.end_request(&place);
-        if self.config.signs_nothing() || self.signatures.chains.contains(&place) || !(asked || in_exchange) {
+        if self.cx.config.signs_nothing()
+            || self.signatures.chains.contains(&place)
+            || !(asked || in_exchange)
+        {
             return;
         }
-        if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.swim.report_limit.take(from, now.time) {
-            self.io.counters.records_unproved += 1;
+        if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.swim.report_limit.take(from, self.cx.now.time) {
+            self.cx.io.counters.records_unproved += 1;
         } else if self.crypto.has_issued(&place.0, &sent.chain) {
-            self.signatures.chains.keep(&self.store, &self.members, &place, sent.chain.clone());
+            self.signatures.chains.keep(&self.store, &self.cx.members, &place, sent.chain.clone());
             if asked {
-                self.sync_early(from, now); // fetches the refused records
+                self.sync_early(from); // fetches the refused records
             }
         } else if self.crypto.is_of_unknown_root(&place.0, &sent.chain) {
-            self.unknown.note_chain(place, now.time);
+            self.unknown.note_chain(place, self.cx.now.time);
         } else {
-            self.io.counters.records_forged += 1;
+            self.cx.io.counters.records_forged += 1;
             let what = format!("certificates that no trusted authority issued to {}", place.0);
-            self.signatures.report_forger(&mut self.io, from, &what, now);
+            self.signatures.report_forger(&mut self.cx, from, &what);
         }
     }
 }

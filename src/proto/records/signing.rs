@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::StateType;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::store::signer_of;
-use crate::proto::{CoreCrypto, Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer};
+use crate::proto::{Context, CoreCrypto, Io, Now, Protocol, ProtocolConfig, Store, Time, Timer};
 use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key more.
@@ -17,57 +17,63 @@ impl Protocol {
     /// Signs the local records that the current certificate has not signed, in a batch for a single peer.
     ///
     /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
-    pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch, now: Now) -> bool {
-        if !is_to_sign(&self.config, &self.members, batch) {
+    pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch) -> bool {
+        if !is_to_sign(&self.cx, batch) {
             return true;
         }
-        let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
+        let key = RecordKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
-            return self.signatures.queue.add(&key, batch, false, now);
+            return self.signatures.queue.add(&self.cx, &key, batch, false);
         }
-        key.resend_outdated(&mut self.io, &mut self.store, batch, now);
-        let signed = key.sign_all(&mut self.io, &mut self.store, &mut self.signatures.backoff, batch, now);
+        key.resend_outdated(&mut self.cx, &mut self.store, batch);
+        let signed = key.sign_all(&mut self.cx, &mut self.store, &mut self.signatures.backoff, batch);
         let Err(retry) = signed else { return true };
         batch.records.retain(|record| !record.proof.is_empty());
-        self.renewal.restart(&mut self.io, &self.store, &self.config, retry);
+        self.renewal.restart(&mut self.cx, &self.store, retry);
         false
     }
 
     /// Signs a batch from the outbox, and returns whether to spread it now.
-    pub(in crate::proto) fn sign_unspread(
-        &mut self,
-        batch: &mut RecordBatch,
-        urgent: bool,
-        now: Now,
-    ) -> bool {
-        if !is_to_sign(&self.config, &self.members, batch) {
+    pub(in crate::proto) fn sign_unspread(&mut self, batch: &mut RecordBatch, urgent: bool) -> bool {
+        if !is_to_sign(&self.cx, batch) {
             return true;
         }
-        let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
+        let key = RecordKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
-            self.signatures.queue.add(&key, batch, urgent, now);
+            self.signatures.queue.add(&self.cx, &key, batch, urgent);
             return !batch.records.is_empty();
         }
-        let signed = key.sign_all(&mut self.io, &mut self.store, &mut self.signatures.backoff, batch, now);
+        let signed = key.sign_all(&mut self.cx, &mut self.store, &mut self.signatures.backoff, batch);
         let Err(retry) = signed else { return true };
         batch.records.retain(|record| !record.proof.is_empty());
-        self.renewal.restart(&mut self.io, &self.store, &self.config, retry);
+        self.renewal.restart(&mut self.cx, &self.store, retry);
         false
     }
 }
 
-fn is_to_sign(config: &ProtocolConfig, members: &Members, batch: &RecordBatch) -> bool {
+fn is_to_sign(cx: &Context, batch: &RecordBatch) -> bool {
     let name = &batch.state_type.name;
     // An order of an earlier run may be another member's invention. If it is adopted, that is listed for review.
-    config.signs(name)
-        && batch.source == config.node_id
-        && (batch.epoch == members.me().body.epoch || !config.roles.guards(name))
+    cx.config.signs(name)
+        && batch.source == cx.config.node_id
+        && (batch.epoch == cx.members.me().body.epoch || !cx.config.roles.guards(name))
+}
+
+/// Whether a record needs no signature of that chain. An order keeps its first one: replicas with different
+/// signatures would judge it differently once one certificate is revoked.
+pub(super) fn keeps_proof(
+    config: &ProtocolConfig,
+    batch: &RecordBatch,
+    record: &WireRecord,
+    chain_hash: u64,
+) -> bool {
+    signer_of(&record.proof)
+        .is_some_and(|signer| signer == chain_hash || config.roles.guards(&batch.state_type.name))
 }
 
 /// This node's key, with the certificate that its signatures name.
 pub(super) struct RecordKey<'a> {
     crypto: &'a dyn CoreCrypto,
-    config: &'a ProtocolConfig,
     /// The hash of the chain in this node's claim.
     claimed: u64,
     /// The hash of the chain in force, which is ahead of the claim's while that waits for its signature.
@@ -75,80 +81,72 @@ pub(super) struct RecordKey<'a> {
 }
 
 impl<'a> RecordKey<'a> {
-    pub(super) fn new(
-        crypto: &'a dyn CoreCrypto,
-        config: &'a ProtocolConfig,
-        members: &Members,
-        io: &Io,
-    ) -> Self {
-        let claimed = members.me().signed.chain_hash;
+    pub(super) fn new(cx: &Context, crypto: &'a dyn CoreCrypto) -> Self {
+        let claimed = cx.members.me().signed.chain_hash;
         let current =
-            if io.timers.at(&Timer::Sign).is_some() { chain_hash(&crypto.chain()) } else { claimed };
-        Self { crypto, config, claimed, current }
+            if cx.io.timers.at(&Timer::Sign).is_some() { chain_hash(&crypto.chain()) } else { claimed };
+        Self { crypto, claimed, current }
     }
 
     pub(super) fn chain_hash(&self) -> u64 {
         self.current
     }
 
-    /// Whether a record needs no signature of that chain. An order keeps its first one: replicas with different
-    /// signatures would judge it differently once one certificate is revoked.
-    pub(super) fn keeps_proof(&self, batch: &RecordBatch, record: &WireRecord, chain_hash: u64) -> bool {
-        signer_of(&record.proof)
-            .is_some_and(|signer| signer == chain_hash || self.config.roles.guards(&batch.state_type.name))
-    }
-
     /// Signs the records that the claimed certificate has not signed. If the key fails or must wait, returns when to
     /// try again.
     fn sign_all(
         &self,
-        io: &mut Io,
+        cx: &mut Context,
         store: &mut Store,
         backoff: &mut KeyBackoff,
         batch: &mut RecordBatch,
-        now: Now,
     ) -> Result<(), Time> {
         for at in 0..batch.records.len() {
-            if self.keeps_proof(batch, &batch.records[at], self.claimed) {
+            if keeps_proof(&cx.config, batch, &batch.records[at], self.claimed) {
                 continue;
             }
-            if let Some(until) = backoff.until(self, now) {
+            if let Some(until) = backoff.until(self, cx.now) {
                 return Err(until);
             }
-            let (proof, message) = self.draft_proof(batch, &batch.records[at], now);
+            let (proof, message) = self.draft_proof(cx, batch, &batch.records[at]);
             let Some(signature) = self.crypto.sign(&message) else {
-                return Err(backoff.on_failure(io, now));
+                return Err(backoff.on_failure(cx));
             };
-            attach_proof(io, store, batch, at, &Proof { signature, ..proof });
+            attach_proof(&mut cx.io, store, batch, at, &Proof { signature, ..proof });
         }
         Ok(())
     }
 
     /// Queues the records in a batch for one peer that are about to be signed again. `resend_page` would skip them
     /// afterwards, and no other peer would get them.
-    fn resend_outdated(&self, io: &mut Io, store: &mut Store, batch: &RecordBatch, now: Now) {
+    fn resend_outdated(&self, cx: &mut Context, store: &mut Store, batch: &RecordBatch) {
         let of = StateType::from(&batch.state_type);
         for record in &batch.records {
-            if !record.proof.is_empty() && !self.keeps_proof(batch, record, self.current) {
+            if !record.proof.is_empty() && !keeps_proof(&cx.config, batch, record, self.current) {
                 store.resend(&of, &record.key);
-                io.timers.set_by(Timer::Flush, now.time);
+                cx.io.timers.set_by(Timer::Flush, cx.now.time);
             }
         }
     }
 
     /// A record's proof without its signature, and the message to sign.
-    pub(super) fn draft_proof(&self, batch: &RecordBatch, record: &WireRecord, now: Now) -> (Proof, Vec<u8>) {
+    pub(super) fn draft_proof(
+        &self,
+        cx: &Context,
+        batch: &RecordBatch,
+        record: &WireRecord,
+    ) -> (Proof, Vec<u8>) {
         let value = self.crypto.digest(&record.value);
         let mut lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease);
         if lease.is_none()
             && !record.deleted
             && let Some(ttl_ms) = record.ttl_ms
         {
-            lease = Some(Lease { ends_ms: now.wall_ms.saturating_add(ttl_ms), value: value.clone() });
+            lease = Some(Lease { ends_ms: cx.now.wall_ms.saturating_add(ttl_ms), value: value.clone() });
         }
         let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
         let proof = Proof { chain_hash: self.claimed, lease, signature: Bytes::new() };
-        let message = signed_message(&self.config.cluster, batch, record, &proof, &value);
+        let message = signed_message(&cx.config.cluster, batch, record, &proof, &value);
         (proof, message)
     }
 }
@@ -159,9 +157,9 @@ pub(super) struct KeyBackoff(Option<Time>);
 
 impl KeyBackoff {
     /// Counts a failure of the key, and returns when to try again.
-    pub(super) fn on_failure(&mut self, io: &mut Io, now: Now) -> Time {
-        io.counters.sign_failures += 1;
-        *self.0.insert(now.time + RETRY)
+    pub(super) fn on_failure(&mut self, cx: &mut Context) -> Time {
+        cx.io.counters.sign_failures += 1;
+        *self.0.insert(cx.now.time + RETRY)
     }
 
     /// The time before which no record is signed: the key has failed, or the claim that announces it is unsigned.

@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::signing::{RecordKey, attach_proof};
+use super::signing::{RecordKey, attach_proof, keeps_proof};
 use crate::proto::store::SendLane;
-use crate::proto::{Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
+use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
 use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
 use crate::{Error, NodeId, StateType};
 
@@ -115,16 +115,16 @@ impl SigningQueue {
     /// signature. Returns whether the batch is still whole.
     pub(super) fn add(
         &mut self,
+        cx: &Context,
         key: &RecordKey<'_>,
         batch: &mut RecordBatch,
         urgent: bool,
-        now: Now,
     ) -> bool {
         let of = StateType::from(&batch.state_type);
         let epoch = batch.epoch;
         let len = batch.records.len();
         for record in &batch.records {
-            if key.keeps_proof(batch, record, key.chain_hash()) {
+            if keeps_proof(&cx.config, batch, record, key.chain_hash()) {
                 continue;
             }
             let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
@@ -132,7 +132,7 @@ impl SigningQueue {
                 of: of.clone(),
                 epoch,
                 record: record.clone(),
-                read: now.time,
+                read: cx.now.time,
                 carried,
                 urgent,
             });
@@ -144,17 +144,17 @@ impl SigningQueue {
     /// Takes the next entry that is still this node's record under its key, and returns the message to sign.
     fn begin_signing(
         &mut self,
+        cx: &Context,
         key: &RecordKey<'_>,
         store: &Store,
         me: &NodeId,
-        now: Now,
     ) -> Option<Vec<u8>> {
         loop {
             let (rank, entry) = self.pop()?;
             // Skipped if a peer's record has won meanwhile, or this node has raised its epoch.
             if store.register_epoch(&entry.of, &entry.record.key, me) == Some(entry.epoch) {
-                let batch = entry.to_batch(me, now);
-                let (proof, message) = key.draft_proof(&batch, &batch.records[0], now);
+                let batch = entry.to_batch(me, cx.now);
+                let (proof, message) = key.draft_proof(cx, &batch, &batch.records[0]);
                 self.signing = Some((rank, entry, proof));
                 return Some(message);
             }
@@ -211,7 +211,7 @@ impl SigningQueue {
 impl Protocol {
     /// The number of the latest record queued for the key, if records of this type go there.
     pub(crate) fn last_to_sign(&self, of: &StateType) -> Option<u64> {
-        self.config.signs(of.as_str()).then_some(self.signatures.queue.last_number)
+        self.cx.config.signs(of.as_str()).then_some(self.signatures.queue.last_number)
     }
 
     /// The number of the oldest record that waits for its first signature.
@@ -221,31 +221,32 @@ impl Protocol {
 
     /// Takes the next record for the host to sign, one at a time. The host answers with `record_signed`.
     pub(crate) fn record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
+        self.cx.now = now;
         let queue = &mut self.signatures.queue;
         if queue.entries.is_empty() || queue.signing.is_some() {
             return None;
         }
-        let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
+        let key = RecordKey::new(&self.cx, &*self.crypto);
         if self.signatures.backoff.until(&key, now).is_some() {
             return None;
         }
-        queue.begin_signing(&key, &self.store, &self.me, now)
+        queue.begin_signing(&self.cx, &key, &self.store, &self.me)
     }
 
     /// Takes the signature for `record_to_sign`; `None` if the key failed.
     pub(crate) fn record_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let Some(signature) = signature else {
-            self.signatures.backoff.on_failure(&mut self.io, now);
+            self.signatures.backoff.on_failure(&mut self.cx);
             self.signatures.queue.take_back();
             return;
         };
         let Some((_, entry, proof)) = self.signatures.queue.signing.take() else { return };
         let mut batch = entry.to_batch(&self.me, now);
-        attach_proof(&mut self.io, &mut self.store, &mut batch, 0, &Proof { signature, ..proof });
-        self.io.counters.records_spread += 1;
-        self.on_new_dots(&entry.of, &batch.source, entry.epoch, now);
-        self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent, now);
+        attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &Proof { signature, ..proof });
+        self.cx.io.counters.records_spread += 1;
+        self.on_new_dots(&entry.of, &batch.source, entry.epoch);
+        self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent);
         self.end_leave_if_spread();
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::NodeId;
-use crate::proto::{CoreCrypto, Members, Now, PeerIo, ProtocolConfig, Store, Time, store::signer_of};
+use crate::proto::{Context, CoreCrypto, Members, Store, Time, store::signer_of};
 use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
@@ -83,11 +83,11 @@ impl WriterChains {
 
 /// Requests for missing chains.
 impl WriterChains {
-    pub(super) fn request(&mut self, peer: &mut PeerIo<'_>, place: ChainKey, now: Now) {
-        let waits = self.requested.get(&place).is_some_and(|asked| now.time.since(*asked) < REQUEST_EVERY);
+    pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, place: ChainKey) {
+        let waits = self.requested.get(&place).is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
         if !waits && self.requested.len() < REQUESTS_MAX {
-            self.requested.insert(place.clone(), now.time);
-            peer.send_part(kind::NEED_CHAIN, &NeedChain { node_id: place.0, chain_hash: place.1 });
+            self.requested.insert(place.clone(), cx.now.time);
+            cx.send_part(peer, kind::NEED_CHAIN, &NeedChain { node_id: place.0, chain_hash: place.1 });
         }
     }
 
@@ -108,24 +108,23 @@ impl WriterChains {
 
 /// Chains for peers and for the state file.
 impl WriterChains {
-    pub(in crate::proto) fn on_need_chain(&self, peer: &mut PeerIo<'_>, need: NeedChain) {
+    pub(in crate::proto) fn on_need_chain(&self, cx: &mut Context, peer: &NodeId, need: NeedChain) {
         let place = (need.node_id, need.chain_hash);
-        if let Some(chain) = self.get(peer.members, &place) {
-            peer.send_part(kind::CHAIN, &Chain { node_id: place.0, chain });
+        if let Some(chain) = self.get(&cx.members, &place) {
+            cx.send_part(peer, kind::CHAIN, &Chain { node_id: place.0, chain });
         }
     }
 
     /// Adds the chains that signed a batch of the state file.
     pub(in crate::proto) fn add_all(
         &self,
-        config: &ProtocolConfig,
-        members: &Members,
+        cx: &Context,
         batch: &RecordBatch,
         sent: &mut BTreeSet<ChainKey>,
         packet: &mut Packet,
     ) {
-        if config.signs(&batch.state_type.name) {
-            self.add_except(None, members, batch, sent, packet);
+        if cx.config.signs(&batch.state_type.name) {
+            self.add_except(None, &cx.members, batch, sent, packet);
         }
     }
 

@@ -29,16 +29,16 @@ impl Protocol {
         self.enter(now);
         self.check_grant(state_type, now)?;
         self.store.check_backlog(SendLane::of(state_type, options.urgent))?;
-        self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
+        self.signatures.queue.check_backlog(&self.cx.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
         let mut effects = Vec::new();
         let record = self.store.put(state_type, key, value.into_bytes(), options, now, &mut effects);
         for old in old {
             self.store.remove(state_type, old, now, &mut effects);
         }
-        self.note_own_write(state_type, now);
+        self.note_own_write(state_type);
         self.perform_effects(effects);
-        self.flush_soon(now);
+        self.flush_soon();
         Ok(record)
     }
 
@@ -52,7 +52,7 @@ impl Protocol {
     ) -> Result<Option<SyncableState>, Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
-        self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
+        self.signatures.queue.check_backlog(&self.cx.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
         if self.store.last_write(state_type, key).is_some_and(|last| last.version >= version) {
             return Ok(None);
@@ -61,9 +61,9 @@ impl Protocol {
         let mut effects = Vec::new();
         let written =
             self.store.put_at((state_type, key), (version, value.into_bytes()), options, now, &mut effects);
-        self.note_own_write(state_type, now);
+        self.note_own_write(state_type);
         self.perform_effects(effects);
-        self.flush_soon(now);
+        self.flush_soon();
         Ok(Some(written))
     }
 
@@ -90,34 +90,28 @@ impl Protocol {
         self.enter(now);
         let mut effects = Vec::new();
         self.store.prefetch(&states);
-        let mut accepted = self.restored.writes.screen(
-            &mut self.io,
-            &self.store,
-            &self.members,
-            &self.sync_state,
-            &mut states,
-            now,
-        );
+        let mut accepted =
+            self.restored.writes.screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
         let mut noted = None;
         for record in states {
             let state_type = record.state_type.clone();
             if self.store.put_as(record, now, &mut effects) {
                 accepted += 1;
                 if noted.as_ref() != Some(&state_type) {
-                    self.note_own_write(&state_type, now);
+                    self.note_own_write(&state_type);
                     noted = Some(state_type);
                 }
             }
         }
         self.perform_effects(effects);
-        self.flush_soon(now);
+        self.flush_soon();
         accepted
     }
 
     /// Refuses a batch if the backlog is too large.
     pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
         for record in states {
-            self.signatures.queue.check_backlog(&self.config, &record.state_type, false)?;
+            self.signatures.queue.check_backlog(&self.cx.config, &record.state_type, false)?;
         }
         let lanes = states.iter().map(|record| SendLane::of(&record.state_type, false));
         self.store.check_backlog(lanes.max().unwrap_or(SendLane::Urgent))
@@ -125,7 +119,7 @@ impl Protocol {
 
     /// Validates records for `take_many`.
     pub(crate) fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
-        if self.config.roles.is_enforcing() {
+        if self.cx.config.roles.is_enforcing() {
             for record in states {
                 self.check_grant(&record.state_type, now)?;
             }
@@ -139,9 +133,9 @@ impl Protocol {
         let mut effects = Vec::new();
         let removed = self.store.remove(state_type, key, now, &mut effects);
         if removed.is_some() {
-            self.note_own_write(state_type, now);
+            self.note_own_write(state_type);
             self.perform_effects(effects);
-            self.flush_soon(now);
+            self.flush_soon();
         }
         removed
     }
@@ -162,9 +156,9 @@ impl Protocol {
         self.store.unspread_bytes()
     }
 
-    pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType, now: Now) {
-        let epoch = self.members.me().body.epoch;
-        self.on_new_dots(state_type, &self.me.clone(), epoch, now);
+    pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType) {
+        let epoch = self.cx.members.me().body.epoch;
+        self.on_new_dots(state_type, &self.me.clone(), epoch);
     }
 
     /// Replaces the version clock. Call before any record is written or received.

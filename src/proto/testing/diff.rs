@@ -20,7 +20,7 @@ impl Protocol {
             let known = |vector: &Vector| vector.get(life).cloned().unwrap_or_default();
             let (mine, theirs) = (known(&mine), known(&theirs));
             let lacking = [theirs.minus(&mine), mine.minus(&theirs)];
-            let now = Now { time: self.io.entered, wall_ms: 0 };
+            let now = Now { time: self.cx.io.entered, wall_ms: 0 };
             let held = [other, self].map(|core| {
                 let wanted = &lacking[usize::from(std::ptr::eq(core, self))];
                 core.store.records_at(&of, &life.0, life.1, wanted, 1, now).0
@@ -31,7 +31,7 @@ impl Protocol {
         let lives = mine.keys().chain(theirs.keys());
         let life = lives.into_iter().find(|life| mine.get(*life) != theirs.get(*life))?;
         let all = Ranges::from_wire(&[(1, u64::MAX)]).unwrap_or_default();
-        let now = Now { time: self.io.entered, wall_ms: 0 };
+        let now = Now { time: self.cx.io.entered, wall_ms: 0 };
         let held = [self, other].map(|core| {
             let (batch, _) = core.store.records_at(&of, &life.0, life.1, &all, usize::MAX, now);
             batch.map(|batch| batch.records).unwrap_or_default()

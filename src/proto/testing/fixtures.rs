@@ -99,5 +99,5 @@ pub(crate) fn made(name: &str, seed: u64, change: impl FnOnce(&mut ProtocolConfi
 }
 
 pub(crate) fn drain(core: &mut Protocol) -> Vec<Output> {
-    core.io.outputs.drain(..).collect()
+    core.cx.io.outputs.drain(..).collect()
 }

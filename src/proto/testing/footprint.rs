@@ -28,12 +28,12 @@ impl Protocol {
     pub(crate) fn footprint(&self, now: Now) -> Footprint {
         let (entries, stored) = self.store.footprint();
         let file_bytes = self.save(now).slices.iter().map(Bytes::len).sum();
-        Footprint { members: self.members.len(), entries, stored, file_bytes }
+        Footprint { members: self.cx.members.len(), entries, stored, file_bytes }
     }
 
     /// The bytes of the claims that a joiner receives. It receives the records as the state file has them.
     pub(crate) fn membership_bytes(&self) -> usize {
-        let claims = self.members.iter().filter_map(|(id, _)| self.members.claim_with_chain(id));
+        let claims = self.cx.members.iter().filter_map(|(id, _)| self.cx.members.claim_with_chain(id));
         claims.map(|claim| codec::encode(&claim).len()).sum()
     }
 
@@ -55,8 +55,9 @@ impl Protocol {
     }
 
     pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
+        self.cx.now = now;
         if (self.epoch_and_clock().0..now.wall_ms + AHEAD_MAX_MS).contains(&saved.epoch) {
-            self.raise_epoch(saved.epoch, now);
+            self.raise_epoch(saved.epoch);
         }
         let mut refused = Refused::default();
         for slice in &saved.slices {

@@ -7,7 +7,7 @@ use crate::{NodeId, StateType};
 impl Protocol {
     /// Signs any claim with this node's key.
     pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &bytes::Bytes) -> SignedClaim {
-        body.sign(&mut self.io, &self.config, &*self.crypto, chain)
+        body.sign(&mut self.cx, &*self.crypto, chain)
     }
 
     /// Signs a claim and attaches this node's chain.
@@ -18,7 +18,8 @@ impl Protocol {
 
     /// Signs records as this node's, if their type requires it.
     pub(crate) fn forge_records(&mut self, batch: &mut RecordBatch, now: Now) {
-        self.sign_batch(batch, now);
+        self.cx.now = now;
+        self.sign_batch(batch);
     }
 
     /// Stores records without looking at their signatures.
@@ -40,6 +41,6 @@ impl Protocol {
 
     /// A member's claim, as this node would pass it on.
     pub(crate) fn claim_heard_of(&self, node: &NodeId) -> Option<SignedClaim> {
-        self.members.claim_with_chain(node)
+        self.cx.members.claim_with_chain(node)
     }
 }

@@ -37,27 +37,27 @@ impl Protocol {
     }
 
     fn check_members(&self) {
-        let linked = self.members.others().filter(|(_, member)| member.linked).count();
+        let linked = self.cx.members.others().filter(|(_, member)| member.linked).count();
         assert_eq!(self.swim.dials.links(), linked, "connections counted and connections marked");
-        let live = self.members.iter().filter(|(_, member)| member.is_live()).count();
-        assert_eq!(self.members.live(), live, "live members counted and live members in the table");
-        let me = self.members.me();
+        let live = self.cx.members.iter().filter(|(_, member)| member.is_live()).count();
+        assert_eq!(self.cx.members.live(), live, "live members counted and live members in the table");
+        let me = self.cx.members.me();
         assert!(matches!(me.status, NodeStatus::Alive | NodeStatus::Left), "this node takes itself for dead");
         assert!(me.suspicion.is_none(), "this node suspects itself");
         assert_eq!(me.status == NodeStatus::Left, self.swim.leave.has_begun(), "left without leaving");
-        for (id, member) in self.members.iter() {
+        for (id, member) in self.cx.members.iter() {
             assert_eq!(*id, member.body.node_id, "a row under another's name");
             assert_eq!(member.suspicion.is_some(), member.status == NodeStatus::Suspect, "{id}");
-            assert!(self.members.forgotten(id).is_none(), "{id} is a member and also forgotten");
+            assert!(self.cx.members.forgotten(id).is_none(), "{id} is a member and also forgotten");
         }
     }
 
     fn check_timers(&self) {
-        let is_set = |timer: Timer| self.io.timers.at(&timer).is_some();
+        let is_set = |timer: Timer| self.cx.io.timers.at(&timer).is_some();
         for timer in [Timer::Period, Timer::Gossip, Timer::PushPull, Timer::HealPartition, Timer::Sweep] {
             assert!(is_set(timer.clone()), "{timer:?} runs for a node's whole life");
         }
-        for (id, _) in self.members.others().filter(|(_, member)| member.status == NodeStatus::Suspect) {
+        for (id, _) in self.cx.members.others().filter(|(_, member)| member.status == NodeStatus::Suspect) {
             let waits = is_set(Timer::Suspicion(id.clone())) || is_set(Timer::EarlyCheck(id.clone()));
             assert!(
                 waits || self.swim.checks.suspects().any(|of| of == id),
@@ -66,7 +66,7 @@ impl Protocol {
         }
         for id in self.swim.checks.suspects() {
             assert!(is_set(Timer::CheckEnd(id.clone())), "the check of {id} never ends");
-            let status = self.members.get(id).map(|member| member.status);
+            let status = self.cx.members.get(id).map(|member| member.status);
             assert_eq!(status, Some(NodeStatus::Suspect), "{id} is checked");
         }
         for seq in self.swim.prober.running_probes() {
@@ -88,7 +88,7 @@ impl Protocol {
             assert!(is_set(Timer::Leave), "a leave never ends");
         }
         if let Some(at) = self.store.next_expiry() {
-            let set = self.io.timers.at(&Timer::Expire);
+            let set = self.cx.io.timers.at(&Timer::Expire);
             assert!(set.is_some_and(|set| set <= at), "a record outlives its time: {at:?}, {set:?}");
         }
         let (handoffs, waits) = self.spreader.waits();

@@ -62,8 +62,8 @@ impl Lockstep {
     pub(crate) fn sweep(&mut self, node: usize) {
         let (now, core) = (self.now(), &mut self.cores[node]);
         core.enter(now);
-        core.expire(now);
-        core.sweep(now);
+        core.expire();
+        core.sweep();
         drain(core);
     }
 
@@ -82,21 +82,21 @@ impl Lockstep {
         let hellos = [ends[1].introduction(Some(&ids[1])), ends[0].introduction(Some(&ids[0]))];
         for ((core, peer), hello) in ends.iter_mut().zip(&ids).zip(&hellos) {
             core.handle_connected(peer, hello, None, Duration::from_millis(1), now);
-            core.sync.reset_all(&mut core.io);
+            core.sync.reset_all(&mut core.cx.io);
             drain(core);
         }
-        ends[0].begin_exchange(&ids[0], now);
+        ends[0].begin_exchange(&ids[0]);
         let mut bytes = 0;
-        while ends.iter().any(|core| !core.io.outputs.is_empty()) {
+        while ends.iter().any(|core| !core.cx.io.outputs.is_empty()) {
             let [one, other] = &mut ends;
             bytes += deliver(one, other, now) + deliver(other, one, now);
         }
         if !ends[0].is_synced() {
             ends[0].sync_state.set_synced();
-            ends[0].adopt_records(now);
+            ends[0].adopt_records();
         }
         for (core, peer) in ends.iter_mut().zip(&ids) {
-            core.purge(now);
+            core.purge();
             core.handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
             while core.store.take_unspread(usize::MAX, now).is_some() {}
             drain(core);

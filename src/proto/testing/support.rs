@@ -20,8 +20,14 @@ pub(crate) fn core_seeded(name: &str, seed: u64) -> Protocol {
 }
 
 impl Protocol {
+    /// Sets the time for a rule that a test calls directly, and not through an entry point.
+    pub(crate) fn as_of(&mut self, now: Now) -> &mut Self {
+        self.cx.now = now;
+        self
+    }
+
     pub(crate) fn own_chain_hash(&self) -> u64 {
-        self.members.me().signed.chain_hash
+        self.cx.members.me().signed.chain_hash
     }
 
     pub(crate) fn has_entry(&self, of: &crate::StateType, source: &NodeId, epoch: u64) -> bool {

@@ -45,9 +45,9 @@ fn report(a: &mut Protocol, standing: RowStatus) {
 
 #[track_caller]
 fn assert_forgotten_after_an_hour(mut a: Protocol) {
-    a.sweep(at(HOUR_MS - 1_000));
+    a.as_of(at(HOUR_MS - 1_000)).sweep();
     assert!(matches!(status(&a), Some(NodeStatus::Dead | NodeStatus::Left)));
-    a.sweep(at(HOUR_MS + 1_000));
+    a.as_of(at(HOUR_MS + 1_000)).sweep();
     assert_eq!(status(&a), None);
 }
 
@@ -96,17 +96,17 @@ fn a_member_is_not_older_than_its_last_message() {
 fn a_full_table_gives_the_place_of_the_longest_gone_to_a_live_newcomer() {
     let mut a = a_with_c();
     report(&mut a, RowStatus::Dead);
-    let mut pod = a.members.get(&id("b")).unwrap().clone();
+    let mut pod = a.cx.members.get(&id("b")).unwrap().clone();
     pod.since = at(0).time;
-    for number in a.members.len()..MEMBERS_MAX {
+    for number in a.cx.members.len()..MEMBERS_MAX {
         pod.body.node_id = id(&format!("pod-{number}"));
-        a.members.insert(pod.clone(), at(10).time);
+        a.cx.members.insert(pod.clone(), at(10).time);
     }
     tell(&mut a, &signed(&ClaimBody { node_id: id("left"), left: true, ..pod.body }), 20);
     assert_eq!((a.node(&id("left")), status(&a)), (None, Some(NodeStatus::Dead)));
     connect(&mut a, &mut core("new"), at(20));
-    assert!(a.members.is_live(&id("new")));
-    assert_eq!((a.members.len(), status(&a)), (MEMBERS_MAX, None));
+    assert!(a.cx.members.is_live(&id("new")));
+    assert_eq!((a.cx.members.len(), status(&a)), (MEMBERS_MAX, None));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
     let mut a = a_with_c();
     for number in 0..50 {
         let (node_id, address) = (id(&format!("pod-{number}")), ([10, 1, 0, number], 1).into());
-        let body = ClaimBody { node_id, address, left: true, ..a.members.me().body.clone() };
+        let body = ClaimBody { node_id, address, left: true, ..a.cx.members.me().body.clone() };
         tell(&mut a, &signed(&body), number.into());
     }
     a.handle_dial_failed(&id("pod-49"), Some(CloseCode::IDENTITY_MISMATCH), at(49));
@@ -140,6 +140,7 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
     assert!(matches!(a.view(), ClusterView::Isolated(_)));
     assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
     assert_eq!(a.view(), ClusterView::Connected);
-    let kept = format!("{:?}", (&a.members, &a.swim, &a.spreader, &a.gossip, &a.bootstrap, &a.io.timers));
+    let kept =
+        format!("{:?}", (&a.cx.members, &a.swim, &a.spreader, &a.gossip, &a.bootstrap, &a.cx.io.timers));
     assert!(!kept.contains("pod-"), "{kept}");
 }

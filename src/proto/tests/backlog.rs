@@ -25,7 +25,7 @@ fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
 fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
     let (mut a, _) = pair();
     write_unheard(&mut a, 10);
-    assert_eq!((a.io.counters.handoffs_given_up, a.store.has_unspread()), (0, false));
+    assert_eq!((a.cx.io.counters.handoffs_given_up, a.store.has_unspread()), (0, false));
 }
 
 #[test]
@@ -44,27 +44,27 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     let (mut a, mut b) = pair();
     let queued = write_unheard(&mut a, 100);
     assert!(queued.concat().len() < KEYS * 1_200);
-    b.begin_exchange(&id("a"), at(200));
-    let completed = b.io.counters.exchanges_completed;
+    b.as_of(at(200)).begin_exchange(&id("a"));
+    let completed = b.cx.io.counters.exchanges_completed;
     let mut between = wire(&mut a, &mut b, &[]);
     between.run(200, 1_000); // QUIC is slow after an outage
     for message in &queued {
         between.cores[1].handle_message(&id("a"), message, at(1_000));
     }
     between.run(1_000, 2_000);
-    assert_eq!((b.states(&routes()).len(), b.io.counters.records_synced), (KEYS, 0));
-    assert!(b.io.counters.exchanges_completed > completed);
+    assert_eq!((b.states(&routes()).len(), b.cx.io.counters.records_synced), (KEYS, 0));
+    assert!(b.cx.io.counters.exchanges_completed > completed);
 }
 
 #[test]
 fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlog() {
     let (mut a, mut b) = pair();
-    a.begin_exchange(&id("b"), at(99));
+    a.as_of(at(99)).begin_exchange(&id("b"));
     let opening = drain(&mut a);
     write_unheard(&mut a, 1_000);
-    a.io.outputs.extend(opening);
+    a.cx.io.outputs.extend(opening);
     wire(&mut a, &mut b, &[kind::PULL]).run(1_100, 1_110);
-    assert_eq!((a.io.counters.exchanges_refused, b.io.counters.records_synced), (1, 0));
+    assert_eq!((a.cx.io.counters.exchanges_refused, b.cx.io.counters.records_synced), (1, 0));
     wire(&mut a, &mut b, &[kind::PULL]).run(1_110, 6_000);
     assert_eq!(b.states(&routes()).len(), KEYS, "the next exchange brings what the stream has not");
 }

@@ -38,8 +38,8 @@ fn accusations_from_one_sender_degrade_local_health_once() {
     let (mut b, mut c) = (core("b"), core("c"));
     connect(&mut b, &mut c, at(0));
     for incarnation in 0..5 {
-        b.refute(incarnation, &id("c"), at(0));
-        b.refute_now(at(0));
+        b.as_of(at(0)).refute(incarnation, &id("c"));
+        b.as_of(at(0)).refute_now();
     }
     assert_eq!((b.counters().refutations, b.counters().health_score), (5, 1));
 }
@@ -106,8 +106,8 @@ fn repeated_reports_raise_the_epoch_with_a_growing_back_off() {
 fn an_epoch_is_never_begun_twice() {
     let mut b = core("b");
     let epoch = b.local_node().epoch;
-    b.begin_epoch(epoch, at(1));
-    b.begin_epoch(epoch - 1, at(1));
+    b.as_of(at(1)).begin_epoch(epoch);
+    b.as_of(at(1)).begin_epoch(epoch - 1);
     assert_eq!((b.local_node().epoch, b.counters().epochs_begun), (epoch, 0));
 }
 
@@ -117,7 +117,7 @@ fn two_processes_that_leave_one_epoch_pick_different_ones() {
     let epochs: BTreeSet<_> = (0..20)
         .map(|seed| {
             let mut b = core_seeded("b", seed);
-            b.raise_epoch_for_peer(WALL_MS + 5_000, at(0));
+            b.as_of(at(0)).raise_epoch_for_peer(WALL_MS + 5_000);
             b.local_node().epoch
         })
         .collect();
@@ -213,7 +213,7 @@ fn asking_over(rtt: Duration) -> (Protocol, NodeId, PingReq, u64) {
     for peer in ["b", "c", "d"] {
         connect(&mut a, &mut core(peer), at(0));
         for _ in 0..50 {
-            a.members.note_rtt(&id(peer), rtt);
+            a.cx.members.note_rtt(&id(peer), rtt);
         }
     }
     for ms in 1..5_000 {
@@ -267,7 +267,7 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
         let (mut a, helper, request, asked_ms) = asking_over(took(rtt_ms));
         a.handle_message(&helper, &message(kind::NACK, &Nack { seq: request.seq }), at(asked_ms));
         // A period may begin in between, so that other probes end as well.
-        let runs = |a: &Protocol| a.io.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
+        let runs = |a: &Protocol| a.cx.io.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
         let mut later = asked_ms;
         while runs(&a) {
             later += 1;
@@ -307,7 +307,7 @@ fn a_helper_caps_the_wait_for_an_indirect_ping() {
     drain(&mut b);
     b.handle_timeout(at(1_000));
     assert!(kinds(&sent(&drain(&mut b))).contains(&kind::NACK));
-    assert_eq!(b.io.timers.at(&Timer::HelpEnd(1)), None);
+    assert_eq!(b.cx.io.timers.at(&Timer::HelpEnd(1)), None);
 }
 
 #[test]

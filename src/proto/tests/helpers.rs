@@ -37,7 +37,7 @@ fn parts_to(core: &mut Protocol, peer: &str, wanted: u8) -> Vec<Bytes> {
 fn an_origin_takes_back_a_range_of_its_own_batch_but_relays_no_forgery_in_its_name() {
     let mut a = helper();
     let (head, payload) = codec::head_and_rest(&parts_to(&mut a, "b", kind::SPREAD).pop().unwrap()).unwrap();
-    let place = a.members.place_of(&id("c"));
+    let place = a.cx.members.place_of(&id("c"));
     let span = Span { zone: None, lo: place, hi: place };
     let head = codec::encode(&SpreadHead { span, ..codec::decode(&head).unwrap() });
     for (more, relayed) in [(&[codec::OPTIONAL_FROM, 0][..], 0), (&[], 1)] {
@@ -88,5 +88,5 @@ fn forwarded_polls_are_limited_for_each_peer() {
     for _ in 0..2_001 {
         a.handle_message(&id("b"), &request, at(11));
     }
-    assert_eq!((parts_to(&mut a, "c", kind::ASK_HELD).len(), a.io.counters.helps_refused), (2_000, 1));
+    assert_eq!((parts_to(&mut a, "c", kind::ASK_HELD).len(), a.cx.io.counters.helps_refused), (2_000, 1));
 }

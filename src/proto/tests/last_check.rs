@@ -16,11 +16,11 @@ fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
         for (other, _) in others.values_mut() {
             connect(&mut a, other, at(0));
         }
-        a.io.timers.clear(&Timer::Period);
+        a.cx.io.timers.clear(&Timer::Period);
         accuse(&mut a, 0, true, "c", 1);
         run(&mut a, 700);
         assert_eq!(a.counters().self_checks_void, 1);
-        a.begin_check(&id("b"), at(700));
+        a.as_of(at(700)).begin_check(&id("b"));
         for (to, ping) in sent(&drain(&mut a)) {
             let Some((other, left @ 1..)) = others.get_mut(&to) else { continue };
             *left -= 1;

@@ -453,7 +453,7 @@ fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_kept() {
         assert_eq!(a.node(&id("b")).unwrap().tags["x"], "2");
         assert_eq!(a.counters().signed_twice, 1);
     }
-    assert_eq!(one.members.hash(), other.members.hash());
+    assert_eq!(one.cx.members.hash(), other.cx.members.hash());
     // A member is not blamed for a claim that it did not sign.
     let mut forged = claim(|body| body.tags = [("x".into(), "3".into())].into(), "c");
     forged.chain = said("1").chain;
@@ -484,7 +484,7 @@ fn differing_claims_under_one_incarnation_are_rate_limited() {
     for number in 0..3_000 {
         let said = claim(|body| body.tags = [("x".into(), format!("{number:04}"))].into(), "b");
         let told = ClaimOrigin::Row(RowStatus::Alive, Duration::ZERO);
-        believed += usize::from(a.on_claim(&id("c"), &said, told, at(1)) == ClaimOutcome::News);
+        believed += usize::from(a.as_of(at(1)).on_claim(&id("c"), &said, told) == ClaimOutcome::News);
     }
     assert!(believed <= 2_000, "{believed}");
 }

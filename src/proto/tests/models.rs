@@ -77,7 +77,7 @@ mod slow {
             let shuffled: Vec<_> = shuffled.into_iter().map(|(said, _)| said).collect();
             let nodes = [hearer(&claims), hearer(&shuffled)];
             for node in &nodes {
-                prop_assert_eq!(node.members.len(), 3 + model.len());
+                prop_assert_eq!(node.cx.members.len(), 3 + model.len());
                 for said in model.values() {
                     let (name, life, incarnation, left, word) = *said;
                     let info = node.node(&id(name)).unwrap();
@@ -90,7 +90,7 @@ mod slow {
                 });
                 prop_assert!(twice || node.counters().signed_twice == 0, "an honest member was named");
             }
-            prop_assert_eq!(nodes[0].members.hash(), nodes[1].members.hash());
+            prop_assert_eq!(nodes[0].cx.members.hash(), nodes[1].cx.members.hash());
         });
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 /// A node without probes of its own, which `c` has asked to ping the silent `b`.
 fn solicited() -> Protocol {
     let mut a = a_knowing_b(0);
-    a.io.timers.clear(&Timer::Period);
+    a.cx.io.timers.clear(&Timer::Period);
     let solicit = Solicit { node_id: id("b"), epoch: config("b").epoch, incarnation: 0 };
     a.handle_message(&id("c"), &message(kind::SOLICIT, &solicit), at(1));
     a.handle_message(&id("c"), &message(codec::OPTIONAL_FROM, &()), at(2));
@@ -37,7 +37,7 @@ fn a_solicited_ping_waits_longer_while_acks_are_slow() {
     let mut a = solicited();
     connect(&mut a, &mut core("d"), at(3));
     for peer in ["c", "d"] {
-        a.swim.timeouts.note_ack(&mut a.members, &id(peer), Duration::from_millis(200), a.io.entered);
+        a.swim.timeouts.note_ack(&mut a.cx, &id(peer), Duration::from_millis(200));
     }
     run(&mut a, 700);
     assert_eq!(status(&a), Some(NodeStatus::Alive));

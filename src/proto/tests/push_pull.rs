@@ -47,14 +47,14 @@ fn known(core: &Protocol, source: &str) -> Ranges {
 fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
     const LATE: u64 = 5;
     let (mut a, mut b) = pair();
-    a.take_records(&id("b"), of_the_gone((1..=600).filter(|seq| *seq != LATE)), at(100));
-    b.begin_exchange(&id("a"), at(100));
+    a.as_of(at(100)).take_records(&id("b"), of_the_gone((1..=600).filter(|seq| *seq != LATE)));
+    b.as_of(at(100)).begin_exchange(&id("a"));
     let mut between = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
     while between.cores[1].states(&routes()).is_empty() {
         assert!(between.pass(0, 100) | between.pass(1, 100), "it ends without a record");
     }
     assert!(between.cores[1].states(&routes()).len() < 500, "it has begun");
-    between.cores[0].take_records(&id("b"), of_the_gone([LATE].into_iter()), at(100));
+    between.cores[0].as_of(at(100)).take_records(&id("b"), of_the_gone([LATE].into_iter()));
     while between.pass(0, 100) | between.pass(1, 100) {}
     assert_eq!((b.states(&routes()).len(), known(&b, "gone").to_wire()), (600, vec![(1, 600)]));
 }
@@ -83,10 +83,11 @@ fn invented_types_cause_no_violation_between_honest_peers() {
     for (core, peer, first) in [(&mut a, "b", 0), (&mut b, "a", 1_000)] {
         for number in first..first + 300 {
             let state_type = TypeName { name: format!("t{number}"), per_node: false };
-            core.take_records(&id(peer), RecordBatch { state_type, ..of_the_gone([1].into_iter()) }, at(100));
+            core.as_of(at(100))
+                .take_records(&id(peer), RecordBatch { state_type, ..of_the_gone([1].into_iter()) });
         }
     }
-    a.begin_exchange(&id("b"), at(200));
+    a.as_of(at(200)).begin_exchange(&id("b"));
     wire(&mut a, &mut b, &[]).run(200, 400);
     assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
     put(&mut a, 7, 400);
@@ -97,7 +98,7 @@ fn invented_types_cause_no_violation_between_honest_peers() {
 #[test]
 fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
     let mut a = a_knowing_b(0);
-    a.members.update(&id("b"), at(0).time, |member| member.status = NodeStatus::Dead);
+    a.cx.members.update(&id("b"), at(0).time, |member| member.status = NodeStatus::Dead);
     // It has just asked another, and asks the joiner later.
     let asked = *a.running_exchanges().next().expect("it began one when it connected");
     let types = vec![(name(), 7)];
@@ -158,7 +159,7 @@ fn fetching_from_b() -> (Protocol, StreamId) {
     for peer in ["b", "c", "d"] {
         connect(&mut a, &mut core(peer), at(0));
     }
-    a.sync.reset_all(&mut a.io);
+    a.sync.reset_all(&mut a.cx.io);
     open_from(&mut a, "b", StreamId(100), 0);
     (a, StreamId(100))
 }
@@ -217,7 +218,7 @@ fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
     for event in [StreamEvent::Receiving(2_000), StreamEvent::Sending] {
         let (mut a, stream) = fetching_from_b();
         a.handle_stream(&id("b"), stream, event, at(9_000));
-        assert_eq!(a.io.timers.at(&crate::proto::timers::Timer::Stalled(stream)), Some(at(19_000).time));
+        assert_eq!(a.cx.io.timers.at(&crate::proto::timers::Timer::Stalled(stream)), Some(at(19_000).time));
     }
 }
 
@@ -244,7 +245,7 @@ mod slow {
         wire(&mut a, &mut b, &[]).run(200, 210);
         assert_eq!(number(&b), Some(7));
         // Passing them on is no violation.
-        b.begin_exchange(&id("a"), at(300));
+        b.as_of(at(300)).begin_exchange(&id("a"));
         wire(&mut a, &mut b, &[]).run(300, 310);
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
         assert!(!b.store.is_crowded());

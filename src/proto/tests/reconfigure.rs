@@ -51,7 +51,7 @@ fn a_running_suspicion_goes_by_the_new_settings() {
         let ends = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
         // Three nodes: the longest suspicion is 6 · 3 intervals.
         assert_eq!(ends.as_millis().div_ceil(10), u128::from(interval_ms * 18).div_ceil(10), "{ends:?}");
-        let looked = a.io.timers.at(&crate::proto::timers::Timer::Suspicion(id("b"))).unwrap();
+        let looked = a.cx.io.timers.at(&crate::proto::timers::Timer::Suspicion(id("b"))).unwrap();
         assert!(looked <= at(dead_by_ms).time, "{looked:?}");
     }
 }
@@ -76,6 +76,6 @@ fn reconfiguration_keeps_the_nodes_identity() {
     let before = a.local_node();
     reconfigured(&mut a, 1, |new| (new.epoch, new.cluster) = (7, "other".into()));
     assert_eq!(a.local_node(), before);
-    assert_eq!((&*a.config.cluster, a.config.epoch), ("edge", config("a").epoch));
+    assert_eq!((&*a.cx.config.cluster, a.cx.config.epoch), ("edge", config("a").epoch));
     assert!(!a.store.is_kept(&crate::StateType::HEALTH));
 }

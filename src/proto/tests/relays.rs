@@ -230,10 +230,10 @@ mod slow {
         for period in 10..20 {
             let mut probed = BTreeSet::new();
             for core in &mut cores {
-                let target =
-                    core.swim.turns.target(&mut core.members, &core.config, at(period * 1_000)).unwrap();
+                core.cx.now = at(period * 1_000);
+                let target = core.swim.turns.target(&mut core.cx).unwrap();
                 assert!(core.choose_overlay().contains(&target));
-                assert_eq!(core.members.some_alive_near(&mut core.io.rng, &core.config, &target, 3).len(), 3);
+                assert_eq!(core.cx.some_alive_near(&target, 3).len(), 3);
                 probed.insert(target);
             }
             assert_eq!(probed.len(), cores.len(), "each once");

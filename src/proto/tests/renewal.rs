@@ -111,7 +111,7 @@ fn an_old_signature_is_found_behind_pages_of_new_ones() {
     let (mut a, mut b, old) = renewed_at_400(1_500);
     b.handle_message(
         &id("a"),
-        &message(kind::CLAIM, &a.members.claim_with_chain(&id("a")).unwrap()),
+        &message(kind::CLAIM, &a.cx.members.claim_with_chain(&id("a")).unwrap()),
         at(400),
     );
     for first in (1..1_500).step_by(64) {

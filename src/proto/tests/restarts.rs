@@ -72,7 +72,7 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 20);
     assert!(b.sync_state.is_synced());
-    assert!(!a.members.get(&id("b")).unwrap().unsynced, "which it has told");
+    assert!(!a.cx.members.get(&id("b")).unwrap().unsynced, "which it has told");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_sole_survivor_calls_members_that_it_cannot_suspect_yet() {
     for other in ["b", "c"] {
         connect(&mut a, &mut core(other), at(0));
     }
-    a.probe_now(&id("b"), at(1));
+    a.as_of(at(1)).probe_now(&id("b"));
     let calls = calls(&mut a, "b", 10, 10_000);
     assert!(a.alive().contains(&id("b")) && calls.len() >= 9, "{calls:?}");
 }

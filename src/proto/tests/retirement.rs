@@ -42,7 +42,7 @@ impl Lockstep {
         let now = self.now();
         for (a, b) in one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)])) {
             let gone = self.cores[b].me.clone();
-            self.cores[a].note_left(&gone, "out of reach", now);
+            self.cores[a].as_of(now).note_left(&gone, "out of reach");
         }
     }
 

@@ -46,8 +46,8 @@ fn tell_on_a_stream(a: &mut Protocol, epoch: u64, standing: RowStatus, claim: &S
 
 /// The member is accused and found silent.
 fn kill(a: &mut Protocol, id: &NodeId, ms: u64) {
-    a.accuse(id, "the test says so", at(ms));
-    a.declare_dead(id, at(ms));
+    a.as_of(at(ms)).accuse(id, "the test says so");
+    a.as_of(at(ms)).declare_dead(id);
     assert_eq!(a.node(id).map(|node| node.status), Some(NodeStatus::Dead));
 }
 
@@ -103,8 +103,8 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
     for (name, ms, knows) in [("c", 100, true), ("d", 200, false)] {
         let mut newcomer = core(name);
         if knows {
-            let claim = a.members.claim_with_chain(&id("a")).unwrap();
-            newcomer.on_claim(&id("b"), &claim, ClaimOrigin::Relayed, at(ms));
+            let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
+            newcomer.as_of(at(ms)).on_claim(&id("b"), &claim, ClaimOrigin::Relayed);
         }
         let before = a.counters().batches_spread;
         connect(&mut a, &mut newcomer, at(ms));
@@ -200,14 +200,14 @@ fn an_unsigned_leave_corrects_a_peer_that_declared_the_node_dead() {
     let mut a = a_knowing_b(0);
     kill(&mut a, &id("b"), 5);
     run(&mut a, 6);
-    let dead = a.members.hash();
+    let dead = a.cx.members.hash();
     told_on_a_stream(&mut a, 0, RowStatus::Closed, 10);
     let outputs = run(&mut a, 20);
     assert_eq!(
         (status(&a), events(&outputs)),
         (Some(NodeStatus::Left), vec![(EventKind::NodeLeave, "b".into())])
     );
-    assert_ne!(a.members.hash(), dead, "who holds it dead still must see that there is something to tell");
+    assert_ne!(a.cx.members.hash(), dead, "who holds it dead still must see that there is something to tell");
     // Nobody takes it back.
     told_on_a_stream(&mut a, 0, RowStatus::Dead, 30);
     assert_eq!((status(&a), events(&run(&mut a, 40))), (Some(NodeStatus::Left), vec![]));
@@ -374,7 +374,7 @@ fn an_exchange_with_a_forgotten_member_ends_with_its_connection() {
 fn a_ping_that_went_into_a_dead_connection_is_sent_again() {
     let mut a = a_knowing_b(0);
     connect(&mut a, &mut core("b"), at(0));
-    a.probe_now(&id("b"), at(10));
+    a.as_of(at(10)).probe_now(&id("b"));
     drain(&mut a);
     // The old process is gone, and its successor has reset the connection.
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(11));

@@ -156,7 +156,7 @@ fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
     drain(&mut a);
     for ms in (300..60_000).step_by(1_000) {
         a.handle_part_of_message(&id("b"), at(ms));
-        a.repeat_lists(at(ms + 900));
+        a.as_of(at(ms + 900)).repeat_lists();
     }
     assert!(told(&drain(&mut a), kind::NEED_LIST).is_empty());
     a.handle_message(&id("c"), &heads(&[(1, 7)]), at(60_300));

@@ -112,7 +112,7 @@ fn renewable_in(cluster: &str, name: &str, signed: Signed) -> (Protocol, Arc<Ren
 pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<Renewable>) {
     let (core, keys) = renewable(name, Signed::All);
     keys.slow.store(1, SeqCst);
-    (Protocol::new(core.config, Arc::clone(&keys) as _, 7, at(0)), keys)
+    (Protocol::new(core.cx.config, Arc::clone(&keys) as _, 7, at(0)), keys)
 }
 
 pub(super) fn signing(name: &str) -> Protocol {
@@ -382,7 +382,7 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 101);
     b.handle_message(
         &id("a"),
-        &message(kind::CLAIM, &a.members.claim_with_chain(&id("a")).unwrap()),
+        &message(kind::CLAIM, &a.cx.members.claim_with_chain(&id("a")).unwrap()),
         at(101),
     );
     b.handle_disconnected(&id("a"), crate::wire::CloseCode::LEFT, true, at(102));
@@ -400,8 +400,8 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     let (mut c, _) = renewable("c", Signed::All);
     connect(&mut b, &mut c, at(1));
     wire(&mut b, &mut c, &[]).run(1, 9);
-    c.members.remove(&id("a"), at(9).time); // as if it had never heard of it
-    c.members.keep_chain(a.own_chain_hash(), &Bytes::from_static(b"b#0"));
+    c.cx.members.remove(&id("a"), at(9).time); // as if it had never heard of it
+    c.cx.members.keep_chain(a.own_chain_hash(), &Bytes::from_static(b"b#0"));
     drain(&mut c);
     drain(&mut b);
     let batch = written(&mut a, "x", 5, 10);
@@ -551,7 +551,7 @@ fn a_relay_cannot_turn_a_time_to_live_into_that_of_a_tombstone() {
 fn peers_compare_only_the_types_that_they_sign_alike() {
     let ((mut a, _), (mut b, _)) = (renewable("a", Signed::All), renewable("b", Signed::None));
     for core in [&mut a, &mut b] {
-        core.config.push_pull_interval = Duration::from_secs(1);
+        core.cx.config.push_pull_interval = Duration::from_secs(1);
     }
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[kind::SPREAD]).run(0, 50);
@@ -659,12 +659,12 @@ fn an_unsigned_forgery_does_not_raise_this_nodes_epoch() {
 fn after_another_epoch_own_records_are_signed_under_their_new_dots() {
     let (mut a, mut b, _) = three();
     tell(&mut b, "a", &written(&mut a, "x", 5, 10), 11);
-    a.begin_epoch(WALL_MS + 500, at(20));
+    a.as_of(at(20)).begin_epoch(WALL_MS + 500);
     drain(&mut a);
     let ranges = a.store.ranges(&routes(), &id("a"), WALL_MS + 500);
     let mut batch = a.store.records_at(&routes(), &id("a"), WALL_MS + 500, ranges, 9_999, at(30)).0.unwrap();
-    assert!(a.sign_batch(&mut batch, at(30)));
-    let claim = a.members.claim_with_chain(&id("a")).unwrap();
+    assert!(a.as_of(at(30)).sign_batch(&mut batch));
+    let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
     b.handle_message(&id("m"), &message(kind::CLAIM, &claim), at(31));
     tell(&mut b, "m", &batch, 31);
     assert_eq!((b.counters().records_accepted, b.counters().records_forged), (2, 0));

@@ -120,7 +120,7 @@ impl World {
     }
 
     fn is_linked(&self, one: usize, other: usize) -> bool {
-        self.cores[one].members.get(&id(NAMES[other])).is_some_and(|member| member.linked)
+        self.cores[one].cx.members.get(&id(NAMES[other])).is_some_and(|member| member.linked)
     }
 
     fn connect(&mut self, one: usize, other: usize) {
@@ -248,10 +248,10 @@ impl World {
         let now = self.now();
         for core in &mut self.cores {
             // As if some time lay between this and the next.
-            core.flush(now);
+            core.as_of(now).flush();
             core.skip_refutation_wait();
             for name in NAMES {
-                core.members.note(&id(name), |member| member.notes_mut().warned = None);
+                core.cx.members.note(&id(name), |member| member.notes_mut().warned = None);
             }
         }
         self.pass();
@@ -262,7 +262,7 @@ impl World {
     fn check(&mut self) {
         for (node, core) in self.cores.iter().enumerate() {
             core.store.check();
-            for (id, member) in core.members.iter() {
+            for (id, member) in core.cx.members.iter() {
                 let rank = rank(&member.body);
                 let before = self.ranks.insert((node, id.clone()), rank);
                 assert!(
@@ -298,7 +298,7 @@ impl World {
     fn state(&self, letters: bool) -> u64 {
         let mut hasher = DefaultHasher::new();
         for core in &self.cores {
-            for (id, member) in core.members.iter() {
+            for (id, member) in core.cx.members.iter() {
                 let accusers: Vec<_> = member.suspicion.iter().flat_map(|s| s.accusers().cloned()).collect();
                 let heard = member.heard == Some(self.now().time);
                 (id, rank(&member.body), member.status, accusers, heard, member.linked).hash(&mut hasher);
@@ -321,7 +321,7 @@ impl World {
         staying.iter().all(|node| {
             let core = &self.cores[*node];
             let status = |node: usize| core.node(&id(NAMES[node])).map(|info| info.status);
-            core.members.hash() == first.members.hash()
+            core.cx.members.hash() == first.cx.members.hash()
                 && core.store.digest(&routes()) == first.store.digest(&routes())
                 && (0..NAMES.len()).all(|node| {
                     let expected = if stays(&node) { NodeStatus::Alive } else { NodeStatus::Left };
@@ -354,7 +354,7 @@ impl World {
     fn show(&self) -> String {
         let rows = self.cores.iter().map(|core| {
             let rows: Vec<_> =
-                core.members.iter().map(|(id, m)| (id.clone(), rank(&m.body), m.status)).collect();
+                core.cx.members.iter().map(|(id, m)| (id.clone(), rank(&m.body), m.status)).collect();
             format!("\n{}: {rows:?} {:?}", core.id(), core.store.vector(&routes()))
         });
         rows.chain([format!("\n{:#?}", self.course)]).collect()
@@ -399,12 +399,12 @@ fn note(world: &mut World, node: usize, version: u64, value: Option<u8>) {
 
 fn accuse(world: &mut World, accuser: usize) {
     let now = world.now();
-    world.core(accuser).accuse(&id("b"), "the test says so", now);
+    world.core(accuser).as_of(now).accuse(&id("b"), "the test says so");
 }
 
 fn declare_dead(world: &mut World, accuser: usize) {
     let now = world.now();
-    world.core(accuser).declare_dead(&id("b"), now);
+    world.core(accuser).as_of(now).declare_dead(&id("b"));
 }
 
 fn leave(world: &mut World) {

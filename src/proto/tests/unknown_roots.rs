@@ -32,8 +32,8 @@ fn a_member_that_left_under_a_removed_root_is_forgotten() {
     tell(&mut a, &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 1);
     a.on_new_certificate(at(2));
     assert!(status(&a).is_some(), "its root is there");
-    let signed = a.members.get(&id("b")).unwrap().signed.chain_hash;
-    a.members.keep_chain(signed, &Bytes::from_static(b"b.gone"));
+    let signed = a.cx.members.get(&id("b")).unwrap().signed.chain_hash;
+    a.cx.members.keep_chain(signed, &Bytes::from_static(b"b.gone"));
     a.on_new_certificate(at(3));
     assert_eq!(status(&a), None);
     a.check();

@@ -26,8 +26,8 @@ fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
             config.epoch += restarts;
             config.versions.1 = version;
         });
-        tell(&mut a, &b.members.claim_with_chain(b.id()).unwrap(), restarts);
-        assert_eq!(a.members.get(b.id()).unwrap().speaks_v2(), version == 2);
+        tell(&mut a, &b.cx.members.claim_with_chain(b.id()).unwrap(), restarts);
+        assert_eq!(a.cx.members.get(b.id()).unwrap().speaks_v2(), version == 2);
         assert!(a.node(b.id()).unwrap().tags.is_empty());
     }
 }
@@ -43,7 +43,7 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
         let later = SignedClaim { body: body.into(), signature, ..known };
         let mut a = a_knowing_b(0);
         tell(&mut a, &later, 1);
-        assert_eq!(a.members.claim_with_chain(&id("b")) == Some(later), is_taken);
+        assert_eq!(a.cx.members.claim_with_chain(&id("b")) == Some(later), is_taken);
     }
 }
 
@@ -109,13 +109,18 @@ fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_at_once() {
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
     let span = Span { zone: None, lo: 0, hi: u64::MAX };
-    let head =
-        codec::encode(&SpreadHead { handoff: 77, origin: id("a"), epoch: a.config.epoch, number: 77, span });
+    let head = codec::encode(&SpreadHead {
+        handoff: 77,
+        origin: id("a"),
+        epoch: a.cx.config.epoch,
+        number: 77,
+        span,
+    });
     let mut packet = Packet::new();
     packet.push_raw(kind::ACK_LATER, &[]);
     packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head]);
     b.handle_message(&id("a"), &packet.into_bytes(), at(2));
     let mut parts = sent(&drain(&mut b)).into_iter().flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
     assert!(parts.any(|(kind, _)| kind == kind::TOOK));
-    assert_eq!(b.io.counters.parts_skipped, 0);
+    assert_eq!(b.cx.io.counters.parts_skipped, 0);
 }

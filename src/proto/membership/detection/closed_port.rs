@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{lost_zones::LostZones, probe::Prober, suspicion};
 use crate::proto::membership::Swim;
 use crate::proto::membership::table::{members::PortTrust, rate_limit::RateLimit};
-use crate::proto::{Io, Member, Members, Now, Output, Protocol, ProtocolConfig, Time, Timer};
+use crate::proto::{Context, Io, Member, Members, Now, Output, Protocol, Time, Timer};
 use crate::wire::{Packet, Solicit, kind};
 use crate::{NodeId, NodeStatus};
 
@@ -95,16 +95,16 @@ impl PortChecks {
     }
 
     /// Starts a check, if the budget of its cue allows.
-    fn begin(&mut self, io: &mut Io, members: &Members, id: &NodeId, cue: PortCue, now: Time) {
-        if !self.budgets[cue as usize].take(&members.me().body.node_id, now) {
+    fn begin(&mut self, cx: &mut Context, id: &NodeId, cue: PortCue) {
+        if !self.budgets[cue as usize].take(&cx.members.me().body.node_id, cx.now.time) {
             return;
         }
         let probe = self.next_probe();
         let is_reported = cue == PortCue::Report;
         let check = PortCheck { stage: Stage::FirstProbe, tries: 0, probe, refused: None, is_reported };
-        let crowd = if is_reported { members.live().saturating_sub(ICMP_BURST) } else { 0 };
-        let wait = io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
-        self.continue_at(io, id, check, now + wait);
+        let crowd = if is_reported { cx.members.live().saturating_sub(ICMP_BURST) } else { 0 };
+        let wait = cx.io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
+        self.continue_at(&mut cx.io, id, check, cx.now.time + wait);
     }
 
     fn continue_at(&mut self, io: &mut Io, id: &NodeId, check: PortCheck, at: Time) {
@@ -115,42 +115,42 @@ impl PortChecks {
 
 impl Swim {
     /// Notes a sign of life, which shows a refusal before it to be false.
-    pub(in crate::proto) fn disprove_refusal(&mut self, io: &mut Io, members: &mut Members, id: &NodeId) {
+    pub(in crate::proto) fn disprove_refusal(&mut self, cx: &mut Context, id: &NodeId) {
         if self.ports.running.get(id).is_some_and(|check| check.refused.is_some()) {
-            self.distrust_port(io, members, id);
+            self.distrust_port(cx, id);
         }
     }
 
     /// Ignores refusals at a member's address until it restarts or moves.
-    pub(in crate::proto) fn distrust_port(&mut self, io: &mut Io, members: &mut Members, id: &NodeId) {
-        members.note(id, |member| member.port = PortTrust::Misleads);
-        self.ports.end(io, &mut self.prober, id);
+    pub(in crate::proto) fn distrust_port(&mut self, cx: &mut Context, id: &NodeId) {
+        cx.members.note(id, |member| member.port = PortTrust::Misleads);
+        self.ports.end(&mut cx.io, &mut self.prober, id);
     }
 }
 
 impl Protocol {
     /// Starts to check a member's port, if a refusal would mean anything.
-    pub(in crate::proto) fn check_port(&mut self, id: &NodeId, cue: PortCue, now: Now) {
+    pub(in crate::proto) fn check_port(&mut self, id: &NodeId, cue: PortCue) {
         let is_reported = cue == PortCue::Report;
         if let Some(check) = self.swim.ports.running.get_mut(id) {
             check.is_reported |= is_reported;
             return;
         }
         // For an untested port, the reporter's test stands in.
-        let is_tested = self.members.get(id).is_some_and(|member| member.port == PortTrust::Answers);
+        let is_tested = self.cx.members.get(id).is_some_and(|member| member.port == PortTrust::Answers);
         if (is_tested || is_reported)
             && !self.swim.leave.has_begun()
-            && may_check(&self.members, &self.config, &self.swim.lost, id)
+            && may_check(&self.cx, &self.swim.lost, id)
         {
-            self.swim.ports.begin(&mut self.io, &self.members, id, cue, now.time);
+            self.swim.ports.begin(&mut self.cx, id, cue);
         }
     }
 
     /// Handles a peer's report of a closed port.
-    pub(in crate::proto) fn on_port_closed(&mut self, from: &NodeId, report: &Solicit, now: Now) {
-        let epoch = self.members.get(&report.node_id).map(|member| member.body.epoch);
-        if epoch == Some(report.epoch) && self.swim.report_limit.take(from, now.time) {
-            self.check_port(&report.node_id, PortCue::Report, now);
+    pub(in crate::proto) fn on_port_closed(&mut self, from: &NodeId, report: &Solicit) {
+        let epoch = self.cx.members.get(&report.node_id).map(|member| member.body.epoch);
+        if epoch == Some(report.epoch) && self.swim.report_limit.take(from, self.cx.now.time) {
+            self.check_port(&report.node_id, PortCue::Report);
         }
     }
 
@@ -158,56 +158,55 @@ impl Protocol {
     pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
         self.enter(now);
         let Some(check) = self.swim.ports.running.get_mut(id).filter(|check| check.probe == probe) else {
-            if self.swim.port_tests.end(&mut self.io, probe, now) {
-                self.members.note_port_test(&self.config, id, is_open);
+            if self.swim.port_tests.end(&mut self.cx, probe) {
+                self.cx.note_port_test(id, is_open);
             }
             return;
         };
         match check.stage {
-            _ if is_open => self.swim.ports.end(&mut self.io, &mut self.swim.prober, id),
+            _ if is_open => self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id),
             Stage::FirstProbe => {
                 check.stage = Stage::Pings(0);
                 check.tries = 0;
                 check.refused = Some(now.time);
                 if !check.is_reported
-                    && let Some(member) = self.members.get(id)
+                    && let Some(member) = self.cx.members.get(id)
                 {
                     let report = member.solicitation();
-                    self.spread(Packet::of(kind::PORT_CLOSED, &report), true, now);
+                    self.spread(Packet::of(kind::PORT_CLOSED, &report), true);
                 }
-                self.continue_port_check(id, now);
+                self.continue_port_check(id);
             }
-            Stage::LastProbe => self.continue_port_check(id, now),
+            Stage::LastProbe => self.continue_port_check(id),
             Stage::Pings(_) | Stage::Grace => {}
         }
     }
 
     /// Takes the next step of a check.
-    pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId) {
         let Some(mut check) = self.swim.ports.running.get(id).copied() else { return };
-        let goes_on = check.tries < TRIES
-            && !self.swim.leave.has_begun()
-            && may_check(&self.members, &self.config, &self.swim.lost, id);
+        let goes_on =
+            check.tries < TRIES && !self.swim.leave.has_begun() && may_check(&self.cx, &self.swim.lost, id);
         if !goes_on {
-            self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
+            self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id);
             return;
         }
-        let Some(member) = self.members.get(id) else { return };
+        let Some(member) = self.cx.members.get(id) else { return };
         check.tries += 1;
-        let is_measured = member.linked || self.members.is_meshed(&self.config);
+        let is_measured = member.linked || self.cx.is_meshed();
         let least = if is_measured {
             member.rtt().map(|rtt| rtt.least)
         } else {
-            zone_round_trip(&self.members, member)
+            zone_round_trip(&self.cx.members, member)
         };
         let estimate = match least {
             Some(least) if !is_measured => least * ROUND_TRIPS,
             _ => Duration::MAX,
         };
-        let wait = self.swim.timeouts.for_ack(&self.members, &self.config, id).min(estimate).max(ANSWER_MIN);
-        let mut until = now.time + wait * check.tries;
+        let wait = self.swim.timeouts.for_ack(&self.cx, id).min(estimate).max(ANSWER_MIN);
+        let mut until = self.cx.now.time + wait * check.tries;
         match check.stage {
-            Stage::FirstProbe => probe_port(&mut self.io, &self.members, id, check.probe),
+            Stage::FirstProbe => probe_port(&mut self.cx, id, check.probe),
             Stage::Pings(_) => {
                 // One busy moment inflates a rarely used path's smoothed round trip for minutes.
                 let limit = match least {
@@ -216,87 +215,87 @@ impl Protocol {
                     }
                     _ => None,
                 };
-                let seq = self.begin_probe(id, now);
-                self.ask_sign_of_life(id, now); // one lost packet must not decide
-                self.io.timers.clear(&Timer::ProbeDirect(seq)); // the helpers are asked at once
-                self.ask_helpers(seq, limit, now);
+                let seq = self.begin_probe(id);
+                self.ask_sign_of_life(id); // one lost packet must not decide
+                self.cx.io.timers.clear(&Timer::ProbeDirect(seq)); // the helpers are asked at once
+                self.ask_helpers(seq, limit);
                 check.stage = Stage::Pings(seq);
-                until = self.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time);
+                until = self.cx.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(self.cx.now.time);
             }
             Stage::Grace => {
                 check.stage = Stage::LastProbe;
                 check.probe = self.swim.ports.next_probe();
-                probe_port(&mut self.io, &self.members, id, check.probe);
+                probe_port(&mut self.cx, id, check.probe);
             }
             Stage::LastProbe => {
-                self.declare_killed(id, check, now);
+                self.declare_killed(id, check);
                 return;
             }
         }
-        self.swim.ports.continue_at(&mut self.io, id, check, until);
+        self.swim.ports.continue_at(&mut self.cx.io, id, check, until);
     }
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack. Without a nack, from the
     /// member's zone if that was asked, a firewall may be refusing this node's packets to all of them.
-    pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &BTreeMap<NodeId, bool>, now: Now) {
-        let Some((member, check)) = self.members.get(id).zip(self.swim.ports.running.get(id)) else { return };
-        let is_remote = member.body.zone != *self.members.my_zone();
+    pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &BTreeMap<NodeId, bool>) {
+        let Some((member, check)) = self.cx.members.get(id).zip(self.swim.ports.running.get(id)) else {
+            return;
+        };
+        let members = &self.cx.members;
+        let is_remote = member.body.zone != *members.my_zone();
         let needs_neighbour = is_remote
-            && self
-                .members
-                .others()
-                .any(|(other, row)| row.is_live() && self.members.is_neighbour(other, member));
-        let counts = |helper| !needs_neighbour || self.members.is_neighbour(helper, member);
-        if self.members.live() == 2 || helpers.iter().any(|(helper, nacked)| *nacked && counts(helper)) {
-            let late = now.time + if helpers.len() > 1 { GRACE } else { GRACE_FEW_HELPERS };
+            && members.others().any(|(other, row)| row.is_live() && members.is_neighbour(other, member));
+        let counts = |helper| !needs_neighbour || members.is_neighbour(helper, member);
+        if members.live() == 2 || helpers.iter().any(|(helper, nacked)| *nacked && counts(helper)) {
+            let late = self.cx.now.time + if helpers.len() > 1 { GRACE } else { GRACE_FEW_HELPERS };
             let until = check.refused.map_or(late, |refused| late.max(refused + REOPEN));
             let check = PortCheck { stage: Stage::Grace, tries: 0, ..*check };
-            self.swim.ports.continue_at(&mut self.io, id, check, until);
-            if let Some(accusation) = self.members.accusation(id, false) {
-                self.suspect(&accusation, "its port is closed", now);
+            self.swim.ports.continue_at(&mut self.cx.io, id, check, until);
+            if let Some(accusation) = self.cx.members.accusation(id, false) {
+                self.suspect(&accusation, "its port is closed");
                 // Confirms peers' suspicions, should the check end without a death.
-                self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
+                self.swim.piggyback.queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
             }
         }
     }
 
-    fn declare_killed(&mut self, id: &NodeId, check: PortCheck, now: Now) {
-        self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
-        if self.members.get(id).is_none_or(|member| member.status != NodeStatus::Suspect) {
+    fn declare_killed(&mut self, id: &NodeId, check: PortCheck) {
+        self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id);
+        if self.cx.members.get(id).is_none_or(|member| member.status != NodeStatus::Suspect) {
             return;
         }
-        self.set_dead(id, "its port is closed, and there was no answer to pings", now);
+        self.set_dead(id, "its port is closed, and there was no answer to pings");
         // Peers without evidence of their own check a reported death for only one ping timeout. An earlier report
         // would let one deceived node make them all take a pause for a death.
-        let mut wait =
-            suspicion::shortest(&self.config, self.members.live()).saturating_sub(self.config.ping_timeout);
+        let mut wait = suspicion::shortest(&self.cx.config, self.cx.members.live())
+            .saturating_sub(self.cx.config.ping_timeout);
         if check.is_reported {
-            wait += self.config.ping_timeout / 4 + self.io.jitter(self.config.ping_timeout);
+            wait += self.cx.config.ping_timeout / 4 + self.cx.io.jitter(self.cx.config.ping_timeout);
         }
-        self.io.timers.set(Timer::ReportDeath(id.clone()), now.time + wait);
+        self.cx.io.timers.set(Timer::ReportDeath(id.clone()), self.cx.now.time + wait);
     }
 
     /// Spreads an early death, unless the member is back. A peer's report cancels the timer.
-    pub(in crate::proto) fn report_death(&mut self, id: &NodeId, now: Now) {
-        let is_dead = self.members.get(id).is_some_and(|member| member.status == NodeStatus::Dead);
-        if is_dead && let Some(accusation) = self.members.accusation(id, true) {
-            self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
-            self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
+    pub(in crate::proto) fn report_death(&mut self, id: &NodeId) {
+        let is_dead = self.cx.members.get(id).is_some_and(|member| member.status == NodeStatus::Dead);
+        if is_dead && let Some(accusation) = self.cx.members.accusation(id, true) {
+            self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
+            self.swim.piggyback.queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
         }
     }
 }
 
-pub(super) fn probe_port(io: &mut Io, members: &Members, id: &NodeId, probe: u64) {
-    if let Some(member) = members.get(id) {
-        io.outputs.push_back(Output::ProbePort { of: id.clone(), address: member.body.address, probe });
+pub(super) fn probe_port(cx: &mut Context, id: &NodeId, probe: u64) {
+    if let Some(member) = cx.members.get(id) {
+        cx.io.outputs.push_back(Output::ProbePort { of: id.clone(), address: member.body.address, probe });
     }
 }
 
 /// Whether a refusal at a member's port would be evidence of its death.
-fn may_check(members: &Members, config: &ProtocolConfig, lost: &LostZones, id: &NodeId) -> bool {
-    config.port_probes
-        && *id != config.node_id
-        && members.get(id).is_some_and(|member| {
+fn may_check(cx: &Context, lost: &LostZones, id: &NodeId) -> bool {
+    cx.config.port_probes
+        && *id != cx.config.node_id
+        && cx.members.get(id).is_some_and(|member| {
             member.is_live() && member.port != PortTrust::Misleads && !lost.contains(&member.body.zone)
         })
 }

@@ -12,7 +12,7 @@ use super::lost_zones::LostZones;
 use super::probe::{PingPurpose, Prober};
 use super::suspicion::{self, Suspicion};
 use crate::NodeId;
-use crate::proto::{Io, Member, Members, Now, Protocol, Time, Timer};
+use crate::proto::{Io, Member, Members, Protocol, Time, Timer};
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);
@@ -130,85 +130,90 @@ impl Check {
 
 impl Protocol {
     /// Starts the last check, when a suspicion times out or a peer reports the suspect dead.
-    pub(in crate::proto) fn begin_check(&mut self, suspect: &NodeId, now: Now) {
+    pub(in crate::proto) fn begin_check(&mut self, suspect: &NodeId) {
+        let now = self.cx.now;
         if self.swim.checks.is_running(suspect) {
             return;
         }
-        let Some(member) = self.members.get(suspect) else { return };
+        let Some(member) = self.cx.members.get(suspect) else { return };
         let Some(suspicion) = &member.suspicion else { return };
-        let excused = self.swim.lost.excused_until(&self.members, &self.config, suspect);
+        let excused = self.swim.lost.excused_until(&self.cx, suspect);
         if let Some(until) = excused.filter(|until| now.time < *until) {
-            self.io.timers.set(Timer::Suspicion(suspect.clone()), until);
+            self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), until);
             return;
         }
-        self.io.counters.self_checks += 1;
+        self.cx.io.counters.self_checks += 1;
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
         let is_early = suspicion.is_early(now.time);
         let is_direct = member.is_direct();
         // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
-        let dials = !member.linked && !self.members.is_meshed(&self.config);
+        let dials = !member.linked && !self.cx.is_meshed();
         let to_dial =
             if dials { suspicion.ends().since(now.time).min(DIAL_WAIT_MAX) } else { Duration::ZERO };
         let pings = if self.swim.timeouts.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
         let pings_to_suspect = if is_early { EARLY_PINGS } else { pings };
         for _ in 0..pings_to_suspect {
-            self.ping(suspect, PingPurpose::Check, None, now);
+            self.ping(suspect, PingPurpose::Check, None);
         }
-        self.swim.indirect.ask_for_refutation(&mut self.io, &self.members, suspect);
+        self.swim.indirect.ask_for_refutation(&mut self.cx, suspect);
         let others = self.pick_control_group(suspect);
-        let neighbours = self.members.pick_neighbours(&mut self.io, suspect, CHECK_OTHERS);
+        let neighbours = self.cx.pick_neighbours(suspect, CHECK_OTHERS);
         for other in others.iter().cycle().take(others.len() * pings) {
-            self.ping(other, PingPurpose::CheckOther(suspect.clone()), None, now);
+            self.ping(other, PingPurpose::CheckOther(suspect.clone()), None);
         }
         // These pings judge a whole zone, so one lost or late packet must not decide.
         for neighbour in neighbours.iter().cycle().take(CHECK_OTHERS) {
-            self.ping(neighbour, PingPurpose::CheckNeighbour(suspect.clone()), None, now);
+            self.ping(neighbour, PingPurpose::CheckNeighbour(suspect.clone()), None);
         }
-        let mut wait = self.config.ping_timeout;
+        let mut wait = self.cx.config.ping_timeout;
         if is_direct && !is_early && neighbours.is_empty() {
-            let for_ack = |id| self.swim.timeouts.for_ack(&self.members, &self.config, id);
+            let for_ack = |id| self.swim.timeouts.for_ack(&self.cx, id);
             wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));
         }
         let check =
             Check { begun: now.time, asked: others.len(), pings, answered: 0, neighbours: neighbours.len() };
         self.swim.checks.0.insert(suspect.clone(), check);
-        self.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
+        self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
     }
 
     /// Picks the control group, from the local zone if that yields at least two.
     fn pick_control_group(&mut self, suspect: &NodeId) -> Vec<NodeId> {
-        let home = self.members.local_part();
+        let home = self.cx.members.local_part();
         let except = BTreeSet::from([suspect.clone()]);
-        let near = self.members.some_alive_within(&mut self.io.rng, home.clone(), CHECK_OTHERS, &except);
-        let is_all = home.len() == self.members.ring().len();
+        let near =
+            self.cx.members.some_alive_within(&mut self.cx.io.rng, home.clone(), CHECK_OTHERS, &except);
+        let is_all = home.len() == self.cx.members.ring().len();
         if near.len() > 1 || is_all {
             near
         } else {
-            self.members.some_alive(&mut self.io.rng, CHECK_OTHERS, &except)
+            self.cx.members.some_alive(&mut self.cx.io.rng, CHECK_OTHERS, &except)
         }
     }
 
     /// Ends a check that the suspect did not answer.
-    pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, now: Now) {
-        let Some(check) = self.swim.checks.take(&mut self.io, &mut self.swim.prober, suspect) else { return };
-        let Some(member) = self.members.get(suspect) else { return };
+    pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId) {
+        let now = self.cx.now;
+        let Some(check) = self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect) else {
+            return;
+        };
+        let Some(member) = self.cx.members.get(suspect) else { return };
         let Some(suspicion) = &member.suspicion else { return };
-        let is_valid = check.is_valid(suspicion, self.members.live(), now.time);
+        let is_valid = check.is_valid(suspicion, self.cx.members.live(), now.time);
         let silence =
-            check.silence(&self.members, &self.swim.lost, member, self.zone_helper(suspect).is_some());
+            check.silence(&self.cx.members, &self.swim.lost, member, self.zone_helper(suspect).is_some());
         if silence == Silence::OfZone && (check.asked == 0 || check.answered > 0) {
-            self.lose_zone_of(suspect, now);
+            self.lose_zone_of(suspect);
         } else if is_valid && silence == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so ask again.
-            let wait = suspicion::shortest(&self.config, self.members.live());
-            self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + wait);
+            let wait = suspicion::shortest(&self.cx.config, self.cx.members.live());
+            self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + wait);
             self.solicit(suspect);
         } else if is_valid {
-            self.declare_dead(suspect, now);
+            self.declare_dead(suspect);
         } else {
-            self.io.counters.self_checks_void += 1;
+            self.cx.io.counters.self_checks_void += 1;
             self.swim.timeouts.awareness.degrade(1);
-            self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.config.ping_interval);
+            self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.cx.config.ping_interval);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::suspicion::{self, Suspicion};
 use super::zones::Zone;
-use crate::proto::{Io, Member, MemberChange, Members, Now, Protocol, ProtocolConfig, Time, Timer};
+use crate::proto::{Context, Member, MemberChange, Members, Protocol, Time, Timer};
 use crate::{EventData, EventKind, NodeId, NodeStatus};
 
 /// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
@@ -22,14 +22,9 @@ impl LostZones {
     }
 
     /// The earliest time at which a member of a lost zone can be declared dead.
-    pub(super) fn excused_until(
-        &self,
-        members: &Members,
-        config: &ProtocolConfig,
-        id: &NodeId,
-    ) -> Option<Time> {
-        let (since, _) = self.0.get(&members.get(id)?.body.zone)?;
-        Some(*since + config.dead_node_reclaim)
+    pub(super) fn excused_until(&self, cx: &Context, id: &NodeId) -> Option<Time> {
+        let (since, _) = self.0.get(&cx.members.get(id)?.body.zone)?;
+        Some(*since + cx.config.dead_node_reclaim)
     }
 
     /// Since when most live members have been in lost zones, in milliseconds since 1970.
@@ -39,22 +34,22 @@ impl LostZones {
     }
 
     /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
-    pub(in crate::proto) fn renew(&mut self, members: &Members, id: &NodeId, now: Now) {
-        if let Some((since, _)) = members.get(id).and_then(|member| self.0.get_mut(&member.body.zone)) {
-            *since = now.time;
+    pub(in crate::proto) fn renew(&mut self, cx: &Context, id: &NodeId) {
+        if let Some((since, _)) = cx.members.get(id).and_then(|member| self.0.get_mut(&member.body.zone)) {
+            *since = cx.now.time;
         }
     }
 
     /// Picks a random unconnected member of a lost zone.
-    pub(in crate::proto) fn pick_member(&self, io: &mut Io, members: &Members) -> Option<NodeId> {
+    pub(in crate::proto) fn pick_member(&self, cx: &mut Context) -> Option<NodeId> {
         if self.0.is_empty() {
             return None;
         }
-        let lost = members.ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
+        let lost = cx.members.ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
         if lost.is_empty() {
             return None;
         }
-        Some(lost[io.rng.usize(..lost.len())].clone())
+        Some(lost[cx.io.rng.usize(..lost.len())].clone())
     }
 
     /// Forgets lost zones without members.
@@ -74,73 +69,77 @@ impl Protocol {
     }
 
     /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
-    pub(super) fn lose_zone_of(&mut self, id: &NodeId, now: Now) {
-        let Some(zone) = self.members.get(id).map(|member| member.body.zone.clone()) else { return };
-        self.io.counters.zones_lost += 1;
-        let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
+    pub(super) fn lose_zone_of(&mut self, id: &NodeId) {
+        let now = self.cx.now;
+        let Some(zone) = self.cx.members.get(id).map(|member| member.body.zone.clone()) else { return };
+        self.cx.io.counters.zones_lost += 1;
+        let nodes = self.cx.members.ids_where(|member| member.body.zone == zone && member.is_live());
         // A zone that was lost before this node started gets only the rest of its time.
         let silent = |member: &Member| match member.notes().suspected_since {
             Some(since) if member.heard.is_none() => since,
             _ => now.time,
         };
-        let since = nodes.iter().filter_map(|id| self.members.get(id)).map(silent).max().unwrap_or(now.time);
+        let since =
+            nodes.iter().filter_map(|id| self.cx.members.get(id)).map(silent).max().unwrap_or(now.time);
         self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));
         for id in &nodes {
-            self.suspect_for_zone(id, now);
-            self.members.note(id, |member| member.since = member.since.min(since));
+            self.suspect_for_zone(id);
+            self.cx.members.note(id, |member| member.since = member.since.min(since));
         }
         let data = EventData::Zone { zone, nodes: nodes.len() };
-        self.io.event_data(EventKind::ZoneUnreachable, None, data, now);
-        let live = self.members.live();
-        let lost = self.swim.lost.live(&self.members);
+        self.cx.event_data(EventKind::ZoneUnreachable, None, data);
+        let live = self.cx.members.live();
+        let lost = self.swim.lost.live(&self.cx.members);
         if !self.is_isolated() && lost * 2 > live && (lost - nodes.len()) * 2 <= live {
-            self.swim.isolation.report(&mut self.io, live - lost, live, now);
+            self.swim.isolation.report(&mut self.cx, live - lost, live);
         }
-        self.members.touch();
+        self.cx.members.touch();
     }
 
     /// Keeps a member suspect while its zone is lost, regardless of accusations.
-    pub(super) fn suspect_for_zone(&mut self, id: &NodeId, now: Now) {
-        let Some(until) = self.swim.lost.excused_until(&self.members, &self.config, id) else { return };
-        if self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
-            let suspicion = Suspicion::new(self.me.clone(), &self.config, self.members.live(), now.time);
+    pub(super) fn suspect_for_zone(&mut self, id: &NodeId) {
+        let now = self.cx.now;
+        let Some(until) = self.swim.lost.excused_until(&self.cx, id) else { return };
+        if self.cx.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
+            let suspicion =
+                Suspicion::new(self.me.clone(), &self.cx.config, self.cx.members.live(), now.time);
             let cause = "its zone cannot be reached";
-            self.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
-            self.event(EventKind::NodeSuspect, id, cause, now);
+            self.cx.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
+            self.event(EventKind::NodeSuspect, id, cause);
         }
-        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id);
-        self.io.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
+        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
+        self.cx.io.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
     }
 
     /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get a new timeout; the
     /// others become alive.
-    pub(in crate::proto) fn regain_zone_of(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn regain_zone_of(&mut self, id: &NodeId) {
         if self.swim.lost.0.is_empty() {
             return;
         }
-        let Some(zone) = self.members.get(id).map(|member| member.body.zone.clone()) else { return };
+        let Some(zone) = self.cx.members.get(id).map(|member| member.body.zone.clone()) else { return };
         if self.swim.lost.0.remove(&zone).is_none() {
             return;
         }
-        let wait = suspicion::shortest(&self.config, self.members.live());
-        let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
+        let wait = suspicion::shortest(&self.cx.config, self.cx.members.live());
+        let nodes = self.cx.members.ids_where(|member| member.body.zone == zone && member.is_live());
         for id in &nodes {
-            let suspicion = self.members.get(id).and_then(|member| member.suspicion.as_ref());
+            let suspicion = self.cx.members.get(id).and_then(|member| member.suspicion.as_ref());
             match suspicion.map(|suspicion| suspicion.by_neighbour) {
                 Some(false) => {
                     let cause = "its zone can be reached again";
-                    self.set_alive(id, cause, now);
-                    self.event(EventKind::NodeAlive, id, cause, now);
+                    self.set_alive(id, cause);
+                    self.event(EventKind::NodeAlive, id, cause);
                 }
                 Some(true) => {
-                    let wait = wait + self.io.jitter(wait);
-                    self.io.timers.set(Timer::Suspicion(id.clone()), now.time + wait);
+                    let wait = wait + self.cx.io.jitter(wait);
+                    self.cx.io.timers.set(Timer::Suspicion(id.clone()), self.cx.now.time + wait);
                 }
                 None => {}
             }
         }
-        self.members.touch();
-        self.io.event_data(EventKind::ZoneReachable, None, EventData::Zone { zone, nodes: nodes.len() }, now);
-        self.on_member(id, MemberChange::Returned, now);
+        self.cx.members.touch();
+        self.cx.event_data(EventKind::ZoneReachable, None, EventData::Zone { zone, nodes: nodes.len() });
+        self.on_member(id, MemberChange::Returned);
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use super::closed_port::{self, PortChecks};
 use crate::NodeId;
 use crate::proto::membership::table::members::PortTrust;
-use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Timer};
+use crate::proto::{Context, Now, Protocol, Timer};
 use crate::wire::{Packet, kind};
 
 /// The pause between tests, each of which takes a socket.
@@ -24,85 +24,71 @@ pub(in crate::proto) struct PortTests {
 }
 
 impl PortTests {
-    pub(in crate::proto) fn plan(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        config: &ProtocolConfig,
-        id: &NodeId,
-        now: Now,
-    ) {
-        if members.needs_port_test(config, id) && self.due.iter().all(|(due, _)| due != id) {
+    pub(in crate::proto) fn plan(&mut self, cx: &mut Context, id: &NodeId) {
+        if cx.needs_port_test(id) && self.due.iter().all(|(due, _)| due != id) {
             self.due.push_back((id.clone(), 0));
             if self.running.is_none() {
-                io.timers.set_by(Timer::PortTest, now.time + TEST_EVERY);
+                cx.io.timers.set_by(Timer::PortTest, cx.now.time + TEST_EVERY);
             }
         }
     }
 
     /// Probes the next port that is due. `checks` numbers the probe, since its own get the same kind of answer.
-    pub(in crate::proto) fn test_next(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        config: &ProtocolConfig,
-        checks: &mut PortChecks,
-        now: Now,
-    ) {
+    pub(in crate::proto) fn test_next(&mut self, cx: &mut Context, checks: &mut PortChecks) {
         self.running = None;
         while let Some((id, tries)) = self.due.pop_front() {
-            if tries < TRIES && members.needs_port_test(config, &id) {
+            if tries < TRIES && cx.needs_port_test(&id) {
                 let probe = checks.next_probe();
-                closed_port::probe_port(io, members, &id, probe);
+                closed_port::probe_port(cx, &id, probe);
                 self.due.push_back((id.clone(), tries + 1));
                 self.running = Some((id, probe));
-                io.timers.set(Timer::PortTest, now.time + config.ping_timeout);
+                cx.io.timers.set(Timer::PortTest, cx.now.time + cx.config.ping_timeout);
                 return;
             }
         }
     }
 
     /// Ends the running test if `probe` is its number. Returns whether it did.
-    pub(super) fn end(&mut self, io: &mut Io, probe: u64, now: Now) -> bool {
+    pub(super) fn end(&mut self, cx: &mut Context, probe: u64) -> bool {
         let has_ended = self.running.take_if(|(_, running)| *running == probe).is_some();
         if has_ended {
-            io.timers.set(Timer::PortTest, now.time + TEST_EVERY);
+            cx.io.timers.set(Timer::PortTest, cx.now.time + TEST_EVERY);
         }
         has_ended
     }
 }
 
-impl Members {
-    pub(super) fn note_port_test(&mut self, config: &ProtocolConfig, id: &NodeId, is_open: bool) {
-        if self.needs_port_test(config, id) {
+impl Context {
+    pub(super) fn note_port_test(&mut self, id: &NodeId, is_open: bool) {
+        if self.needs_port_test(id) {
             let trust = if is_open { PortTrust::Answers } else { PortTrust::Misleads };
-            self.note(id, |member| member.port = trust);
+            self.members.note(id, |member| member.port = trust);
         }
     }
 
-    fn needs_port_test(&self, config: &ProtocolConfig, id: &NodeId) -> bool {
-        config.port_probes
-            && self.get(id).is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
+    fn needs_port_test(&self, id: &NodeId) -> bool {
+        self.config.port_probes
+            && self.members.get(id).is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
     }
 }
 
 impl Protocol {
     /// Discards all that is known of a member's port, because it has restarted or moved.
-    pub(in crate::proto) fn retest_port(&mut self, id: &NodeId, now: Now) {
-        self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
+    pub(in crate::proto) fn retest_port(&mut self, id: &NodeId) {
+        self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id);
         self.swim.port_tests.running.take_if(|(running, _)| running == id);
-        self.members.note(id, |member| member.port = PortTrust::Untested);
-        self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, id, now);
+        self.cx.members.note(id, |member| member.port = PortTrust::Untested);
+        self.swim.port_tests.plan(&mut self.cx, id);
     }
 
     /// Informs the connected peers that this node's port will be closed until the next process opens it.
     #[cfg_attr(not(unix), allow(dead_code, reason = "the hand-over needs a Unix socket"))]
     pub(crate) fn announce_hand_over(&mut self, now: Now) {
         self.enter(now);
-        for peer in self.members.ids_where(|member| member.linked) {
+        for peer in self.cx.members.ids_where(|member| member.linked) {
             let mut packet = Packet::new();
             packet.push_raw(kind::HANDING_OVER, &[]);
-            self.io.send(&self.members, &peer, packet);
+            self.cx.send(&peer, packet);
         }
     }
 }

@@ -39,11 +39,11 @@ impl Protocol {
     /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's sample includes the time
     /// for signatures, and a member's first probe may be a minute away.
     pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, least: Duration) {
-        if let Some(member) = self.members.get(peer)
+        if let Some(member) = self.cx.members.get(peer)
             && let Some(rtt) = member.rtt()
             && least < rtt.least
         {
-            self.members.note_rtt(peer, least);
+            self.cx.members.note_rtt(peer, least);
         }
     }
 }

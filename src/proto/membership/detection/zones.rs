@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use crate::NodeId;
 use crate::proto::membership::{links::connections::MIX, table::members};
-use crate::proto::{Io, Member, Members, RingPlace};
+use crate::proto::{Context, Member, Members, RingPlace};
 use crate::wire::{Accusation, Solicit, Span};
 
 /// A remote zone is also probed once in this many periods. It trades traffic between zones for the time to notice a cut.
@@ -33,28 +33,32 @@ impl Members {
         if home.is_empty() { 0..self.ring().len() } else { home }
     }
 
-    /// The ring indexes to draw a push-pull partner from.
-    pub(in crate::proto) fn part_to_compare_with(&mut self, io: &mut Io) -> Range<usize> {
-        let home = self.local_part();
-        let all = 0..self.ring().len();
-        if home == all || io.rng.u8(..100) < REMOTE_PERCENT { all } else { home }
-    }
-
     /// Whether the accuser is in the accused member's zone.
     pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
         *accuser != member.body.node_id
             && self.get(accuser).is_some_and(|accuser| accuser.body.zone == member.body.zone)
     }
+}
+
+impl Context {
+    /// The ring indexes to draw a push-pull partner from.
+    pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
+        let home = self.members.local_part();
+        let all = 0..self.members.ring().len();
+        if home == all || self.io.rng.u8(..100) < REMOTE_PERCENT { all } else { home }
+    }
 
     /// Picks other members of a member's remote zone, alive before suspect. Empty for the local zone.
-    pub(super) fn pick_neighbours(&mut self, io: &mut Io, id: &NodeId, count: usize) -> Vec<NodeId> {
-        let zone = self.get(id).map(|member| &member.body.zone);
-        let Some(zone) = zone.filter(|zone| *zone != self.my_zone()).cloned() else { return Vec::new() };
-        let part = self.part_of(&zone);
-        let others = self.ring()[part].iter().map(|place| place.node_id.clone());
+    pub(super) fn pick_neighbours(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
+        let zone = self.members.get(id).map(|member| &member.body.zone);
+        let Some(zone) = zone.filter(|zone| *zone != self.members.my_zone()).cloned() else {
+            return Vec::new();
+        };
+        let part = self.members.part_of(&zone);
+        let others = self.members.ring()[part].iter().map(|place| place.node_id.clone());
         let mut others: Vec<_> = others.filter(|other| other != id).collect();
-        io.rng.shuffle(&mut others);
-        others.sort_by_key(|id| self.get(id).map(|member| (member.status, !member.linked)));
+        self.io.rng.shuffle(&mut others);
+        others.sort_by_key(|id| self.members.get(id).map(|member| (member.status, !member.linked)));
         others.truncate(count);
         others
     }

@@ -8,7 +8,7 @@ use super::rejoin;
 use crate::NodeId;
 use crate::proto::membership::Swim;
 use crate::proto::{
-    Io, Member, MemberChange, Members, Now, Output, Protocol, ProtocolConfig, SyncState, Time, Timer,
+    Context, Io, Member, MemberChange, Members, Now, Output, Protocol, SyncState, Time, Timer,
 };
 use crate::util::backoff;
 use crate::wire::CloseCode;
@@ -51,8 +51,8 @@ impl Dials {
     }
 
     /// Marks a member as connected, and cancels its planned dial.
-    pub(super) fn note_connected(&mut self, io: &mut Io, members: &mut Members, peer: &NodeId) {
-        members.note(peer, |member| {
+    pub(super) fn note_connected(&mut self, cx: &mut Context, peer: &NodeId) {
+        cx.members.note(peer, |member| {
             if !member.linked {
                 self.links += 1;
             }
@@ -61,7 +61,7 @@ impl Dials {
             member.missed = false;
             member.refuses = false;
         });
-        io.timers.clear(&Timer::Dial(peer.clone()));
+        cx.io.timers.clear(&Timer::Dial(peer.clone()));
         if self.first_peer.is_none() {
             self.first_peer = Some(peer.clone());
         }
@@ -99,98 +99,76 @@ impl Dials {
 /// Planned dials, which follow the overlay.
 impl Swim {
     /// Schedules a dial to a live member ahead of need, if there is room.
-    pub(in crate::proto) fn plan_dial(
-        &self,
-        io: &mut Io,
-        members: &Members,
-        config: &ProtocolConfig,
-        id: &NodeId,
-        now: Now,
-    ) {
-        if self.dials.links >= config.max_connections
+    pub(in crate::proto) fn plan_dial(&self, cx: &mut Context, id: &NodeId) {
+        if self.dials.links >= cx.config.max_connections
             || self.leave.has_begun()
-            || !self.overlay.keeps(members, config, id)
+            || !self.overlay.keeps(cx, id)
         {
             return;
         }
-        let Some(member) = members.get(id).filter(|member| member.is_live() && !member.linked) else {
+        let Some(member) = cx.members.get(id).filter(|member| member.is_live() && !member.linked) else {
             return;
         };
         let back_off = match member.failed_dials {
-            0 if members.my_id() < id => Duration::ZERO,
+            0 if cx.members.my_id() < id => Duration::ZERO,
             0 => DIAL_WAIT,
             failed => backoff::after(failed, DIAL_WAIT, DIAL_BACK_OFF_MAX),
         };
-        let peers = if members.is_meshed(config) { members.live() } else { config.kept_connections };
+        let peers = if cx.is_meshed() { cx.members.live() } else { cx.config.kept_connections };
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);
         let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(peers).min(DIAL_SPREAD_MAX);
-        let jitter = io.jitter(spread.max(back_off / 4));
-        io.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
+        let jitter = cx.io.jitter(spread.max(back_off / 4));
+        cx.io.timers.set(Timer::Dial(id.clone()), cx.now.time + back_off + jitter);
     }
 
     /// Whether to wait for a member's planned first dial, because this node has just started or is behind with its
     /// dials. Dialling on demand would make nodes that start together all dial at once.
-    pub(in crate::proto) fn is_awaited(
-        &self,
-        io: &Io,
-        members: &Members,
-        config: &ProtocolConfig,
-        sync_state: &SyncState,
-        id: &NodeId,
-        now: Now,
-    ) -> bool {
+    pub(in crate::proto) fn is_awaited(&self, cx: &Context, sync_state: &SyncState, id: &NodeId) -> bool {
         let is_new = |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
-        members.get(id).is_some_and(is_new)
-            && (!self.dials.due.is_empty() || members.is_starting(config, sync_state, now))
-            && (self.dials.is_pending(io, id) || io.timers.at(&Timer::Overlay).is_some())
+        cx.members.get(id).is_some_and(is_new)
+            && (!self.dials.due.is_empty() || cx.is_starting(sync_state))
+            && (self.dials.is_pending(&cx.io, id) || cx.io.timers.at(&Timer::Overlay).is_some())
     }
 
     /// Ends a planned dial, which makes room for the next.
-    pub(in crate::proto) fn end_dial(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        config: &ProtocolConfig,
-        id: &NodeId,
-        now: Now,
-    ) {
+    pub(in crate::proto) fn end_dial(&mut self, cx: &mut Context, id: &NodeId) {
         if self.dials.running.remove(id).is_some() {
-            self.dial_next(io, members, config, now);
+            self.dial_next(cx);
         }
     }
 
-    fn dial_next(&mut self, io: &mut Io, members: &Members, config: &ProtocolConfig, now: Now) {
+    fn dial_next(&mut self, cx: &mut Context) {
         let Dials { due, running, .. } = &mut self.dials;
-        running.retain(|_, begun| now.time.since(*begun) < DIAL_MAX);
+        running.retain(|_, begun| cx.now.time.since(*begun) < DIAL_MAX);
         while running.len() < DIALS_AHEAD
             && let Some(id) = due.pop_front()
         {
-            let Some(member) = members.get(&id) else { continue };
-            if !member.is_live() || member.linked || !self.overlay.keeps(members, config, &id) {
+            let Some(member) = cx.members.get(&id) else { continue };
+            if !member.is_live() || member.linked || !self.overlay.keeps(cx, &id) {
                 continue;
             }
             let is_indirect = member.indirect;
-            io.dial(members, &id);
+            cx.dial(&id);
             // A dial that is expected to time out must not hold up the others.
             if !is_indirect {
-                running.insert(id, now.time);
+                running.insert(id, cx.now.time);
             }
         }
     }
 }
 
-impl Io {
-    pub(in crate::proto) fn dial(&mut self, members: &Members, id: &NodeId) {
-        if let Some(member) = members.get(id) {
-            self.outputs.push_back(Output::Dial { to: id.clone(), address: member.body.address });
+impl Context {
+    pub(in crate::proto) fn dial(&mut self, id: &NodeId) {
+        if let Some(member) = self.members.get(id) {
+            self.io.outputs.push_back(Output::Dial { to: id.clone(), address: member.body.address });
         }
     }
 
     /// Opens a second connection to a silent member before it is declared dead. The first may be broken by a NAT
     /// timeout or a moved host, and would take half a minute to time out.
-    pub(in crate::proto) fn redial(&mut self, members: &Members, id: &NodeId) {
-        if let Some(member) = members.get(id).filter(|member| member.linked) {
-            self.outputs.push_back(Output::Redial { to: id.clone(), address: member.body.address });
+    pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
+        if let Some(member) = self.members.get(id).filter(|member| member.linked) {
+            self.io.outputs.push_back(Output::Redial { to: id.clone(), address: member.body.address });
         }
     }
 }
@@ -199,11 +177,11 @@ impl Protocol {
     /// The last connection to a peer is gone.
     pub(crate) fn handle_disconnected(&mut self, peer: &NodeId, code: CloseCode, by_peer: bool, now: Now) {
         self.enter(now);
-        self.on_member(peer, MemberChange::Disconnected, now);
-        let Some(is_live) = self.members.get(peer).map(Member::is_live) else { return };
-        self.swim.dials.note_disconnected(&mut self.members, peer);
+        self.on_member(peer, MemberChange::Disconnected);
+        let Some(is_live) = self.cx.members.get(peer).map(Member::is_live) else { return };
+        self.swim.dials.note_disconnected(&mut self.cx.members, peer);
         if !is_live {
-            self.swim.await_return(&mut self.io, &self.members, peer, now); // it was still shutting down
+            self.swim.await_return(&mut self.cx, peer); // it was still shutting down
             return;
         }
         if self.swim.leave.has_begun() {
@@ -211,55 +189,55 @@ impl Protocol {
             return;
         }
         if by_peer && code == CloseCode::LEFT {
-            self.note_left(peer, "it closed its connection to leave", now);
+            self.note_left(peer, "it closed its connection to leave");
             return;
         }
         // A ping into a dead connection proves nothing: the peer may have reset it after a restart.
-        self.swim.prober.cancel_probes_of(&mut self.io, peer);
+        self.swim.prober.cancel_probes_of(&mut self.cx.io, peer);
         if code == CloseCode::TOO_MANY_CONNECTIONS {
             return; // released, or evicted: redialling would evict another peer
         }
         if code == CloseCode::RATE_LIMITED {
             // The peer is alive, and would refuse an immediate dial.
-            self.members.note(peer, |member| member.failed_dials = member.failed_dials.saturating_add(1));
+            self.cx.members.note(peer, |member| member.failed_dials = member.failed_dials.saturating_add(1));
         } else {
-            self.probe_now(peer, now);
+            self.probe_now(peer);
         }
-        self.swim.plan_dial(&mut self.io, &self.members, &self.config, peer, now);
+        self.swim.plan_dial(&mut self.cx, peer);
     }
 
     /// Handles a failed dial. `refused` is the close code if the remote side refused it.
     pub(crate) fn handle_dial_failed(&mut self, peer: &NodeId, refused: Option<CloseCode>, now: Now) {
         self.enter(now);
-        rejoin::stop_if_refused(&mut self.io, &mut self.members, peer, refused);
-        self.members.note(peer, |member| member.failed_dials = member.failed_dials.saturating_add(1));
-        self.swim.end_dial(&mut self.io, &self.members, &self.config, peer, now);
-        self.swim.plan_dial(&mut self.io, &self.members, &self.config, peer, now);
+        rejoin::stop_if_refused(&mut self.cx, peer, refused);
+        self.cx.members.note(peer, |member| member.failed_dials = member.failed_dials.saturating_add(1));
+        self.swim.end_dial(&mut self.cx, peer);
+        self.swim.plan_dial(&mut self.cx, peer);
         if refused.is_none() {
-            self.look_for_path(peer, now);
+            self.look_for_path(peer);
         }
     }
 
     /// Starts a planned dial once there is room, or plans it anew while this node starts and members still join.
-    pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId, now: Now) {
-        if self.members.is_starting(&self.config, &self.sync_state, now) && self.members.is_growing(now) {
-            self.swim.plan_dial(&mut self.io, &self.members, &self.config, id, now);
+    pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId) {
+        if self.cx.is_starting(&self.sync_state) && self.cx.is_growing() {
+            self.swim.plan_dial(&mut self.cx, id);
             return;
         }
         if !self.swim.dials.due.contains(id) {
             self.swim.dials.due.push_back(id.clone());
         }
-        self.swim.dial_next(&mut self.io, &self.members, &self.config, now);
+        self.swim.dial_next(&mut self.cx);
     }
 
     /// Handles a member that only indirect pings reached: probes again the first time, redials the second.
-    pub(in crate::proto) fn check_connection(&mut self, id: &NodeId, now: Now) {
-        let missed = self.members.get(id).is_some_and(|member| member.missed);
-        self.members.note(id, |member| member.missed = true);
+    pub(in crate::proto) fn check_connection(&mut self, id: &NodeId) {
+        let missed = self.cx.members.get(id).is_some_and(|member| member.missed);
+        self.cx.members.note(id, |member| member.missed = true);
         if missed {
-            self.io.redial(&self.members, id);
-        } else if self.members.is_linked(id) {
-            self.probe_now(id, now);
+            self.cx.redial(id);
+        } else if self.cx.members.is_linked(id) {
+            self.probe_now(id);
         }
     }
 }

@@ -7,30 +7,30 @@ use crate::NodeId;
 use crate::proto::membership::detection::round_trip::Rtt;
 use crate::proto::membership::table::claims::{ClaimCheck, ClaimOrigin, ClaimOutcome};
 use crate::proto::membership::table::{rate_limit::RateLimit, stored_claim::StoredClaim};
-use crate::proto::{Io, MemberChange, Members, Now, Output, Protocol};
+use crate::proto::{Context, MemberChange, Members, Now, Output, Protocol};
 use crate::wire::{CloseCode, CoreHello, Judgement, SeenAt, codec, hello::Introduction, kind};
 
 impl Protocol {
     /// This node's part of the handshake.
     pub(crate) fn introduction(&self, peer: Option<&NodeId>) -> Introduction {
-        let me = self.members.me();
+        let me = self.cx.members.me();
         // Send the chain that signed the claim; the current one may be newer.
-        let claim = me.signed.to_wire(self.members.chain(me.signed.chain_hash));
+        let claim = me.signed.to_wire(self.cx.members.chain(me.signed.chain_hash));
         let core = CoreHello {
             claim,
             clock: self.store.clock(),
             disabled: self.store.disabled_types(),
-            signed: self.config.signed.clone(),
+            signed: self.cx.config.signed.clone(),
         };
         Introduction {
-            versions: self.config.versions,
-            cluster: self.config.cluster.clone(),
+            versions: self.cx.config.versions,
+            cluster: self.cx.config.cluster.clone(),
             node_id: self.me.clone(),
             epoch: me.body.epoch,
             incarnation: me.body.incarnation,
             zone: me.body.zone.clone(),
             listen: Some(me.body.address),
-            your_epoch: peer.and_then(|peer| self.members.remembered_epoch(peer)).unwrap_or(0),
+            your_epoch: peer.and_then(|peer| self.cx.members.remembered_epoch(peer)).unwrap_or(0),
             core: codec::encode(&core).into(),
         }
     }
@@ -42,7 +42,7 @@ impl Protocol {
             let reason = format!(
                 "node id {} is in use by a live process at {}",
                 self.me,
-                self.members.me().body.address
+                self.cx.members.me().body.address
             );
             return Judgement::Refuse(CloseCode::DUPLICATE_ID, reason);
         }
@@ -67,17 +67,18 @@ impl Protocol {
         }
         // A stored claim was verified when it arrived.
         let is_known = self
+            .cx
             .members
             .get(&peer.node_id)
             .is_some_and(|known| known.signed == StoredClaim::of(&hello.claim));
         let signed = &hello.claim;
-        let cluster = &self.config.cluster;
+        let cluster = &self.cx.config.cluster;
         let verifies =
             |chain| ClaimCheck { body: &body, signed, chain: &chain, cluster }.is_signed(&*self.crypto);
-        if !is_known && !self.members.chain_for(signed).is_some_and(verifies) {
+        if !is_known && !self.cx.members.chain_for(signed).is_some_and(verifies) {
             return refuse(CloseCode::IDENTITY_MISMATCH, "its claim is not signed by its certificate");
         }
-        match self.members.get(&peer.node_id) {
+        match self.cx.members.get(&peer.node_id) {
             // An equal address proves nothing: the newcomer may have copied it.
             Some(known) if known.is_live() && known.body.epoch != body.epoch => {
                 Judgement::Incumbent { epoch: known.body.epoch, address: known.body.address }
@@ -96,26 +97,26 @@ impl Protocol {
         now: Now,
     ) {
         self.enter(now);
-        self.swim.end_dial(&mut self.io, &self.members, &self.config, peer, now);
+        self.swim.end_dial(&mut self.cx, peer);
         let Ok(hello) = codec::decode::<CoreHello>(&introduction.core) else {
-            self.io.counters.malformed += 1;
+            self.cx.io.counters.malformed += 1;
             return;
         };
-        let known = self.members.get(peer).is_some();
-        let was_forgotten = self.members.forgotten(peer).is_some();
-        let claimed = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly, now);
+        let known = self.cx.members.get(peer).is_some();
+        let was_forgotten = self.cx.members.forgotten(peer).is_some();
+        let claimed = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly);
         // It has entered the cluster here, so no other member may know it.
         if claimed == ClaimOutcome::News
             && introduction.your_epoch == 0
-            && let Some(claim) = self.members.claim_with_chain(peer)
+            && let Some(claim) = self.cx.members.claim_with_chain(peer)
         {
-            self.spread(codec::Packet::of(kind::CLAIM, &claim), false, now);
+            self.spread(codec::Packet::of(kind::CLAIM, &claim), false);
         }
-        if self.members.get(peer).is_none() {
+        if self.cx.members.get(peer).is_none() {
             return; // its claim was refused, which was counted
         }
-        self.swim.dials.note_connected(&mut self.io, &mut self.members, peer);
-        self.members.note(peer, |member| {
+        self.swim.dials.note_connected(&mut self.cx, peer);
+        self.cx.members.note(peer, |member| {
             member.speaks = introduction.versions.1;
             let notes = member.notes_mut();
             notes.seen_at = None; // the peer reports it again
@@ -123,61 +124,56 @@ impl Protocol {
             notes.disabled = hello.disabled.iter().map(Into::into).collect();
             notes.signed_types = hello.signed;
         });
-        self.swim.indirect.end(&mut self.members, peer);
-        self.on_member(peer, MemberChange::Connected, now);
-        self.hear(peer, now);
-        self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, peer, now);
-        if !self.members.is_starting(&self.config, &self.sync_state, now) {
-            self.members.await_settling(&mut self.io, peer, now);
+        self.swim.indirect.end(&mut self.cx.members, peer);
+        self.on_member(peer, MemberChange::Connected);
+        self.hear(peer);
+        self.swim.port_tests.plan(&mut self.cx, peer);
+        if !self.cx.is_starting(&self.sync_state) {
+            self.cx.await_settling(peer);
         }
-        self.raise_epoch_for_peer(introduction.your_epoch, now);
+        self.raise_epoch_for_peer(introduction.your_epoch);
         if was_forgotten {
             // The other members forgot it too, and readmit it only with a higher incarnation.
-            self.io.send_dead(&self.members, peer);
+            self.cx.send_dead(peer);
         }
         if let Some(from) = from {
-            send_seen_at(&mut self.io, &self.members, peer, from);
+            send_seen_at(&mut self.cx, peer, from);
         }
         self.store.witness_clock(hello.clock, now);
-        self.on_member(peer, MemberChange::Introduced { is_new: !known }, now);
+        self.on_member(peer, MemberChange::Introduced { is_new: !known });
     }
 
     pub(crate) fn seen_elsewhere(&self) -> Option<SocketAddr> {
-        self.members.others().find_map(|(id, _)| self.members.seen_elsewhere_by(id))
+        self.cx.members.others().find_map(|(id, _)| self.cx.members.seen_elsewhere_by(id))
     }
 }
 
 /// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT unknowingly.
-fn send_seen_at(io: &mut Io, members: &Members, peer: &NodeId, from: SocketAddr) {
-    let advertised = members.get(peer).map(|member| member.body.address.ip().to_canonical());
+fn send_seen_at(cx: &mut Context, peer: &NodeId, from: SocketAddr) {
+    let advertised = cx.members.get(peer).map(|member| member.body.address.ip().to_canonical());
     if advertised.is_some_and(|advertised| advertised != from.ip().to_canonical()) {
-        io.send_part(members, peer, kind::SEEN_AT, &SeenAt { address: from });
+        cx.send_part(peer, kind::SEEN_AT, &SeenAt { address: from });
     }
 }
 
 impl Members {
-    /// Notes the address from which a peer saw this node dial, and reports it if it is not the advertised one.
-    pub(in crate::proto) fn on_seen_at(
-        &mut self,
-        io: &mut Io,
-        limit: &mut RateLimit,
-        from: &NodeId,
-        seen: SeenAt,
-        now: Now,
-    ) {
-        let known = self.get(from).and_then(|member| member.notes().seen_at);
-        if known == Some(seen.address) || !limit.take(from, now.time) {
-            return;
-        }
-        self.note(from, |member| member.notes_mut().seen_at = Some(seen.address));
-        if self.seen_elsewhere_by(from).is_some() {
-            io.outputs.push_back(Output::SeenAt { by: from.clone(), address: seen.address });
-        }
-    }
-
     /// The address at which a peer sees this node, if its IP differs from the advertised one.
     pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
         let advertised = self.me().body.address.ip().to_canonical();
         self.get(peer)?.notes().seen_at.filter(|seen| seen.ip().to_canonical() != advertised)
+    }
+}
+
+impl Context {
+    /// Notes the address from which a peer saw this node dial, and reports it if it is not the advertised one.
+    pub(in crate::proto) fn on_seen_at(&mut self, limit: &mut RateLimit, from: &NodeId, seen: SeenAt) {
+        let known = self.members.get(from).and_then(|member| member.notes().seen_at);
+        if known == Some(seen.address) || !limit.take(from, self.now.time) {
+            return;
+        }
+        self.members.note(from, |member| member.notes_mut().seen_at = Some(seen.address));
+        if self.members.seen_elsewhere_by(from).is_some() {
+            self.io.outputs.push_back(Output::SeenAt { by: from.clone(), address: seen.address });
+        }
     }
 }

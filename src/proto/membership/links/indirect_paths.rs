@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::membership::table::rate_limit::RateLimit;
-use crate::proto::{Io, Member, Members, Now, Protocol, ProtocolConfig, RingPlace, Time};
+use crate::proto::{Context, Member, Members, Now, Protocol, RingPlace, Time};
 use crate::wire::kind;
 use crate::{NodeId, NodeInfo, NodeStatus};
 
@@ -83,14 +83,14 @@ impl IndirectPaths {
     }
 
     /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its refutation clears it.
-    pub(in crate::proto) fn ask_for_refutation(&self, io: &mut Io, members: &Members, id: &NodeId) {
-        let Some(member) = members.get(id) else { return };
+    pub(in crate::proto) fn ask_for_refutation(&self, cx: &mut Context, id: &NodeId) {
+        let Some(member) = cx.members.get(id) else { return };
         if !self.has_paths() || member.is_direct() {
             return;
         }
         let solicit = member.solicitation();
-        for helper in self.helpers_of_any(members, [id]) {
-            io.send_part(members, &helper, kind::SOLICIT, &solicit);
+        for helper in self.helpers_of_any(&cx.members, [id]) {
+            cx.send_part(&helper, kind::SOLICIT, &solicit);
         }
     }
 
@@ -136,25 +136,20 @@ impl IndirectPaths {
     }
 
     /// The helpers that lead into a part of one zone, the best first. Empty if nothing suggests that it needs any.
-    pub(in crate::proto) fn helpers_into(
-        &self,
-        members: &Members,
-        config: &ProtocolConfig,
-        nodes: &[RingPlace],
-    ) -> Vec<NodeId> {
+    pub(in crate::proto) fn helpers_into(&self, cx: &Context, nodes: &[RingPlace]) -> Vec<NodeId> {
         if !self.has_paths() {
             return Vec::new();
         }
         let Some(first) = nodes.first() else { return Vec::new() };
-        let rows = || nodes.iter().filter_map(|at| members.get(&at.node_id));
+        let rows = || nodes.iter().filter_map(|at| cx.members.get(&at.node_id));
         // In a full mesh, a member without a connection is new or has not been probed yet.
         let is_likely = || {
-            members.is_meshed(config)
+            cx.is_meshed()
                 && rows().all(|member| !member.linked)
-                && (first.zone != members.me().body.zone || self.has_paths_into_own_zone(members))
+                && (first.zone != cx.members.me().body.zone || self.has_paths_into_own_zone(&cx.members))
         };
         if rows().any(|member| member.indirect) || is_likely() {
-            self.helpers_of_any(members, nodes.iter().map(|at| &at.node_id))
+            self.helpers_of_any(&cx.members, nodes.iter().map(|at| &at.node_id))
         } else {
             Vec::new()
         }
@@ -205,24 +200,23 @@ impl Protocol {
         helper: &NodeId,
         seq: u64,
         awaited: Vec<NodeId>,
-        now: Now,
     ) {
-        let path = IndirectPath { helpers: vec![helper.clone()], found: now.time, seq, awaited };
+        let path = IndirectPath { helpers: vec![helper.clone()], found: self.cx.now.time, seq, awaited };
         let is_new = self.swim.indirect.paths.insert(id.clone(), path).is_none();
-        self.members.note(id, |member| member.indirect = true);
-        if !self.swim.overlay.keeps(&self.members, &self.config, helper) {
-            self.swim.overlay.hold_connections(now);
+        self.cx.members.note(id, |member| member.indirect = true);
+        if !self.swim.overlay.keeps(&self.cx, helper) {
+            self.swim.overlay.hold_connections(self.cx.now);
         }
-        if self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
+        if self.cx.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
             // All members of a lost zone were made suspect, so this one has signed a claim since.
-            self.regain_zone_of(id, now);
+            self.regain_zone_of(id);
         } else {
-            self.swim.indirect.ask_for_refutation(&mut self.io, &self.members, id);
+            self.swim.indirect.ask_for_refutation(&mut self.cx, id);
         }
         if is_new {
-            self.members.touch();
-            for other in follow_ups(&self.members, &self.config, id, |member| self.lacks_path(member), now) {
-                self.probe_now(&other, now);
+            self.cx.members.touch();
+            for other in follow_ups(&self.cx, id, |member| self.lacks_path(member)) {
+                self.probe_now(&other);
             }
         }
     }
@@ -232,60 +226,62 @@ impl Protocol {
         let id = &member.body.node_id;
         member.status == NodeStatus::Alive
             && !member.indirect
-            && self.swim.overlay.keeps(&self.members, &self.config, id)
+            && self.swim.overlay.keeps(&self.cx, id)
             && !self.swim.prober.is_probing(id)
     }
 
     /// Probes a member after the first dial that got no answer.
-    pub(super) fn look_for_path(&mut self, id: &NodeId, now: Now) {
+    pub(super) fn look_for_path(&mut self, id: &NodeId) {
         let is_due = |member: &Member| member.failed_dials == 1 && !member.linked && self.lacks_path(member);
-        if self.members.get(id).is_some_and(is_due) {
-            self.probe_now(id, now);
+        if self.cx.members.get(id).is_some_and(is_due) {
+            self.probe_now(id);
         }
     }
 
     /// Probes old paths again, and some members that are alive although neither dials nor probes reach them.
-    pub(in crate::proto) fn sweep_paths(&mut self, now: Now) {
+    pub(in crate::proto) fn sweep_paths(&mut self) {
+        let now = self.cx.now;
         self.swim.indirect.forward_limit.sweep(now.time);
         let old = self.swim.indirect.paths.iter().filter(|(_, path)| now.time.since(path.found) >= REFRESH);
         for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            if self.swim.overlay.keeps(&self.members, &self.config, &id) {
-                self.probe_now(&id, now);
+            if self.swim.overlay.keeps(&self.cx, &id) {
+                self.probe_now(&id);
             } else {
-                self.swim.indirect.end(&mut self.members, &id);
+                self.swim.indirect.end(&mut self.cx.members, &id);
             }
         }
         let is_due = |member: &Member| {
             member.notes().probed.is_none_or(|(_, ms)| now.wall_ms.abs_diff(ms) >= SEARCH_EVERY_MS)
         };
         let lacking = self
+            .cx
             .members
             .ids_where(|m| m.is_alive_but_unreached() && !m.refuses && is_due(m) && self.lacks_path(m));
         for id in lacking.iter().take(FOLLOW_UPS_MAX) {
-            self.probe_now(id, now);
+            self.probe_now(id);
         }
     }
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn check_paths(&self) {
-        assert!(self.swim.indirect.paths.keys().eq(&self.members.ids_where(|member| member.indirect)));
+        assert!(self.swim.indirect.paths.keys().eq(&self.cx.members.ids_where(|member| member.indirect)));
         assert!(
-            self.swim.indirect.reached(&self.members).all(Member::is_live),
+            self.swim.indirect.reached(&self.cx.members).all(Member::is_live),
             "a path to a member that is gone"
         );
     }
 
     /// The helper through which this node reaches a member's zone.
     pub(crate) fn zone_helper(&self, id: &NodeId) -> Option<&NodeId> {
-        self.swim.indirect.zone_helper(&self.members, id)
+        self.swim.indirect.zone_helper(&self.cx.members, id)
     }
 
     /// Describes all members. Each zone's helper is looked up once, since that scans the table.
     pub(crate) fn nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
         let mut helpers = BTreeMap::new();
-        let infos = self.members.iter().map(|(id, member)| {
+        let infos = self.cx.members.iter().map(|(id, member)| {
             let of_zone = || *helpers.entry(&member.body.zone).or_insert_with(|| self.zone_helper(id));
-            (id.clone(), self.swim.indirect.describe(&self.members, member, of_zone))
+            (id.clone(), self.swim.indirect.describe(&self.cx.members, member, of_zone))
         });
         infos.collect()
     }
@@ -293,20 +289,14 @@ impl Protocol {
 
 /// The members to probe after a new path to `id`: quiet ones of its zone, which the same cause may affect. The
 /// schedule would take minutes to reach them.
-fn follow_ups(
-    members: &Members,
-    config: &ProtocolConfig,
-    id: &NodeId,
-    lacks_path: impl Fn(&Member) -> bool,
-    now: Now,
-) -> Vec<NodeId> {
-    let Some(zone) = members.get(id).map(|member| &member.body.zone) else { return Vec::new() };
+fn follow_ups(cx: &Context, id: &NodeId, lacks_path: impl Fn(&Member) -> bool) -> Vec<NodeId> {
+    let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else { return Vec::new() };
     let is_quiet = |member: &Member| {
         member.body.zone == *zone
             && lacks_path(member)
-            && !member.is_heard_within(config.ping_interval, now.time)
+            && !member.is_heard_within(cx.config.ping_interval, cx.now.time)
     };
-    let mut quiet: Vec<_> = members.others().filter(|(_, member)| is_quiet(member)).collect();
+    let mut quiet: Vec<_> = cx.members.others().filter(|(_, member)| is_quiet(member)).collect();
     quiet.sort_by_key(|(_, member)| member.heard);
     let unheard = quiet.partition_point(|(_, member)| member.heard.is_none());
     let count = unheard.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::connections::MIX;
 use crate::proto::{
-    Io, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time, Timer,
+    Context, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time, Timer,
 };
 use crate::{NodeId, NodeStatus};
 
@@ -37,22 +37,22 @@ pub(in crate::proto) struct Overlay {
 }
 
 /// The shape of the overlay, which follows from the member table.
-impl Members {
+impl Context {
     /// Whether every member stays connected to every other.
-    pub(in crate::proto) fn is_meshed(&self, config: &ProtocolConfig) -> bool {
-        self.live() <= (2 * config.kept_connections).min(config.max_connections)
+    pub(in crate::proto) fn is_meshed(&self) -> bool {
+        self.members.live() <= (2 * self.config.kept_connections).min(self.config.max_connections)
     }
 
     /// The number of ring neighbours on each side that are kept.
-    pub(in crate::proto) fn reach(&self, config: &ProtocolConfig) -> usize {
-        if self.is_meshed(config) { usize::MAX } else { (degree(config) / NEAR_PART).max(1) }
+    pub(in crate::proto) fn reach(&self) -> usize {
+        if self.is_meshed() { usize::MAX } else { (degree(&self.config) / NEAR_PART).max(1) }
     }
 
     /// The members to keep in other zones: in each, the two around this node's position.
-    pub(in crate::proto) fn remote_partners(&mut self, config: &ProtocolConfig) -> Vec<NodeId> {
-        let me = RingPlace::of(self.me());
-        let is_meshed = self.is_meshed(config);
-        let zones = self.ring().chunk_by(|a, b| a.zone == b.zone);
+    pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
+        let me = RingPlace::of(self.members.me());
+        let is_meshed = self.is_meshed();
+        let zones = self.members.ring().chunk_by(|a, b| a.zone == b.zone);
         let partners = zones.filter(|zone| zone[0].zone != me.zone).flat_map(|zone| {
             around(zone, me.hash, if is_meshed { zone.len() } else { 2 }).map(|at| at.node_id.clone())
         });
@@ -62,13 +62,13 @@ impl Members {
 
 impl Overlay {
     /// Whether to be connected to a member ahead of need.
-    pub(in crate::proto) fn keeps(&self, members: &Members, config: &ProtocolConfig, id: &NodeId) -> bool {
-        members.is_meshed(config) || self.kept.contains(id)
+    pub(in crate::proto) fn keeps(&self, cx: &Context, id: &NodeId) -> bool {
+        cx.is_meshed() || self.kept.contains(id)
     }
 
     /// Whether a member is kept, or may be once the overlay is chosen.
-    pub(in crate::proto) fn may_keep(&self, members: &Members, config: &ProtocolConfig, id: &NodeId) -> bool {
-        self.kept.is_empty() || self.keeps(members, config, id)
+    pub(in crate::proto) fn may_keep(&self, cx: &Context, id: &NodeId) -> bool {
+        self.kept.is_empty() || self.keeps(cx, id)
     }
 
     /// Whether most of the chosen members are connected. A node that reaches few of them needs any connection.
@@ -81,9 +81,9 @@ impl Overlay {
     }
 
     /// Schedules `plan_overlay`, because the ring has changed.
-    pub(in crate::proto) fn replan(&self, io: &mut Io, members: &Members, config: &ProtocolConfig, now: Now) {
-        if !members.is_meshed(config) || !self.kept.is_empty() {
-            io.timers.set_by(Timer::Overlay, now.time + REPLAN);
+    pub(in crate::proto) fn replan(&self, cx: &mut Context) {
+        if !cx.is_meshed() || !self.kept.is_empty() {
+            cx.io.timers.set_by(Timer::Overlay, cx.now.time + REPLAN);
         }
     }
 
@@ -93,15 +93,16 @@ impl Overlay {
     }
 
     /// Releases the connections that have been surplus for a whole sweep.
-    fn release_surplus(&mut self, io: &mut Io, members: &Members, sync_state: &SyncState, now: Now) {
-        let is_held = self.held_until.is_some_and(|until| now.time < until);
-        if is_held || !sync_state.is_synced() || !self.is_established(members) {
+    fn release_surplus(&mut self, cx: &mut Context, sync_state: &SyncState) {
+        let is_held = self.held_until.is_some_and(|until| cx.now.time < until);
+        if is_held || !sync_state.is_synced() || !self.is_established(&cx.members) {
             return;
         }
-        let surplus = members.ids_where(|m| m.linked && m.is_live() && !self.kept.contains(&m.body.node_id));
+        let surplus =
+            cx.members.ids_where(|m| m.linked && m.is_live() && !self.kept.contains(&m.body.node_id));
         let before = std::mem::replace(&mut self.surplus, surplus.into_iter().collect());
         for peer in self.surplus.intersection(&before) {
-            io.outputs.push_back(Output::Release { peer: peer.clone() });
+            cx.io.outputs.push_back(Output::Release { peer: peer.clone() });
         }
     }
 }
@@ -109,66 +110,60 @@ impl Overlay {
 impl Protocol {
     /// Whether this node is part of an overlay.
     pub(crate) fn has_overlay(&self) -> bool {
-        self.swim.overlay.is_established(&self.members)
+        self.swim.overlay.is_established(&self.cx.members)
     }
 
     /// Chooses the members to keep, and plans the dials that are missing.
-    pub(in crate::proto) fn plan_overlay(&mut self, now: Now) {
+    pub(in crate::proto) fn plan_overlay(&mut self) {
         let chosen = self.choose_overlay();
-        self.swim.overlay.revision = self.members.revision();
-        self.swim.overlay.kept =
-            if self.members.is_meshed(&self.config) { BTreeSet::new() } else { chosen.clone() };
+        self.swim.overlay.revision = self.cx.members.revision();
+        self.swim.overlay.kept = if self.cx.is_meshed() { BTreeSet::new() } else { chosen.clone() };
         for id in &chosen {
-            if !self.swim.dials.is_pending(&self.io, id) {
-                self.swim.plan_dial(&mut self.io, &self.members, &self.config, id, now);
+            if !self.swim.dials.is_pending(&self.cx.io, id) {
+                self.swim.plan_dial(&mut self.cx, id);
             }
         }
     }
 
     /// The members to keep. Within a zone, two nodes with equal tables choose each other.
     pub(crate) fn choose_overlay(&mut self) -> BTreeSet<NodeId> {
-        let me = RingPlace::of(self.members.me());
-        let home = self.members.local_part();
-        let near = self.members.reach(&self.config);
-        let degree = degree(&self.config);
-        let others = &self.members.ring()[home];
+        let me = RingPlace::of(self.cx.members.me());
+        let home = self.cx.members.local_part();
+        let near = self.cx.reach();
+        let degree = degree(&self.cx.config);
+        let others = &self.cx.members.ring()[home];
         let mut chosen: BTreeSet<_> = small_world(&me, others, near, degree).cloned().collect();
-        chosen.extend(self.members.remote_partners(&self.config));
+        chosen.extend(self.cx.remote_partners());
         chosen
     }
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it, no neighbour watches
     /// it, and it would stay alive here for ever.
-    pub(in crate::proto) fn probe_unwatched(
-        &mut self,
-        peer: &NodeId,
-        is_listed: impl Fn(&NodeId) -> bool,
-        now: Now,
-    ) {
-        if self.members.is_meshed(&self.config) || self.members.get(peer).is_none_or(|peer| peer.unsynced) {
+    pub(in crate::proto) fn probe_unwatched(&mut self, peer: &NodeId, is_listed: impl Fn(&NodeId) -> bool) {
+        if self.cx.is_meshed() || self.cx.members.get(peer).is_none_or(|peer| peer.unsynced) {
             return;
         }
         let is_old = |member: &Member| {
-            member.status == NodeStatus::Alive && now.time.since(member.since) > KNOWN_TO_ALL
+            member.status == NodeStatus::Alive && self.cx.now.time.since(member.since) > KNOWN_TO_ALL
         };
-        let unlisted = self.members.ids_where(|member| is_old(member) && !is_listed(&member.body.node_id));
-        if let Some(id) = self.io.rng.choice(unlisted) {
-            self.probe_now(&id, now);
+        let unlisted = self.cx.members.ids_where(|member| is_old(member) && !is_listed(&member.body.node_id));
+        if let Some(id) = self.cx.io.rng.choice(unlisted) {
+            self.probe_now(&id);
         }
     }
 
     /// Replaces lost connections, and releases those that have been surplus for a whole sweep.
-    pub(in crate::proto) fn sweep_overlay(&mut self, now: Now) {
-        if self.members.is_meshed(&self.config) {
+    pub(in crate::proto) fn sweep_overlay(&mut self) {
+        if self.cx.is_meshed() {
             self.swim.overlay.surplus.clear();
             return;
         }
-        if self.swim.overlay.revision != self.members.revision()
-            || self.swim.overlay.lacks_connections(&self.members)
+        if self.swim.overlay.revision != self.cx.members.revision()
+            || self.swim.overlay.lacks_connections(&self.cx.members)
         {
-            self.plan_overlay(now);
+            self.plan_overlay();
         }
-        self.swim.overlay.release_surplus(&mut self.io, &self.members, &self.sync_state, now);
+        self.swim.overlay.release_surplus(&mut self.cx, &self.sync_state);
     }
 }
 

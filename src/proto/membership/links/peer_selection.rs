@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, ops::Range};
 
 use fastrand::Rng;
 
-use crate::proto::{Members, ProtocolConfig, RingPlace, membership::table::members::part_within};
+use crate::proto::{Context, Members, RingPlace, membership::table::members::part_within};
 use crate::wire::Span;
 use crate::{NodeId, NodeStatus};
 
@@ -21,44 +21,6 @@ impl Members {
     ) -> Vec<NodeId> {
         let whole = 0..self.ring().len();
         self.some_alive_within(rng, whole, count, except)
-    }
-
-    /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it, then its zone. For a
-    /// remote zone a third come from elsewhere, since the link to that zone may be what fails.
-    pub(in crate::proto) fn some_alive_near(
-        &mut self,
-        rng: &mut Rng,
-        config: &ProtocolConfig,
-        id: &NodeId,
-        count: usize,
-    ) -> Vec<NodeId> {
-        let others = self.ring().len();
-        let reach = self.reach(config);
-        let mut except = BTreeSet::from([id.clone()]);
-        let Some(place) = self.get(id).map(RingPlace::of) else {
-            return self.some_alive_within(rng, 0..others, count, &except);
-        };
-        let part = part_within(self.ring(), &Span { zone: place.zone.clone(), lo: 0, hi: u64::MAX });
-        let is_remote = place.zone != self.me().body.zone;
-        let most = if is_remote { count - count / 3 } else { count };
-        let mut some = Vec::new();
-        if reach < others {
-            let rank = self.ring().partition_point(|other| *other < place);
-            let near = rank.saturating_sub(reach).max(part.start)..(rank + reach + 1).min(part.end);
-            some = self.some_alive_within(rng, near, most, &except);
-            some.retain(|helper| self.is_linked(helper));
-            except.extend(some.iter().cloned());
-        }
-        if some.len() < most {
-            some.extend(self.some_alive_within(rng, part.clone(), most - some.len(), &except));
-        }
-        // Fill up from the larger part of the ring outside that zone.
-        let elsewhere = if part.start > others - part.end { 0..part.start } else { part.end..others };
-        if some.len() < count && !elsewhere.is_empty() {
-            except.extend(some.iter().cloned());
-            some.extend(self.some_alive_within(rng, elsewhere, count - some.len(), &except));
-        }
-        some
     }
 
     /// Picks up to `count` random alive members from a part of the ring; only connected ones, if there are any.
@@ -94,6 +56,42 @@ impl Members {
             some.extend(drawn.into_iter().cloned());
         }
         self.put_ring(places);
+        some
+    }
+}
+
+impl Context {
+    /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it, then its zone. For a
+    /// remote zone a third come from elsewhere, since the link to that zone may be what fails.
+    pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
+        let others = self.members.ring().len();
+        let reach = self.reach();
+        let mut except = BTreeSet::from([id.clone()]);
+        let Some(place) = self.members.get(id).map(RingPlace::of) else {
+            return self.members.some_alive_within(&mut self.io.rng, 0..others, count, &except);
+        };
+        let part = part_within(self.members.ring(), &Span { zone: place.zone.clone(), lo: 0, hi: u64::MAX });
+        let is_remote = place.zone != self.members.me().body.zone;
+        let most = if is_remote { count - count / 3 } else { count };
+        let mut some = Vec::new();
+        if reach < others {
+            let rank = self.members.ring().partition_point(|other| *other < place);
+            let near = rank.saturating_sub(reach).max(part.start)..(rank + reach + 1).min(part.end);
+            some = self.members.some_alive_within(&mut self.io.rng, near, most, &except);
+            some.retain(|helper| self.members.is_linked(helper));
+            except.extend(some.iter().cloned());
+        }
+        if some.len() < most {
+            let lacking = most - some.len();
+            some.extend(self.members.some_alive_within(&mut self.io.rng, part.clone(), lacking, &except));
+        }
+        // Fill up from the larger part of the ring outside that zone.
+        let elsewhere = if part.start > others - part.end { 0..part.start } else { part.end..others };
+        if some.len() < count && !elsewhere.is_empty() {
+            except.extend(some.iter().cloned());
+            let lacking = count - some.len();
+            some.extend(self.members.some_alive_within(&mut self.io.rng, elsewhere, lacking, &except));
+        }
         some
     }
 }

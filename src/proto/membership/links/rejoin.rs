@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use crate::proto::membership::Swim;
-use crate::proto::{Io, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, Timer};
+use crate::proto::{Context, Member, Members, Output, Protocol, RingPlace, Timer};
 use crate::wire::CloseCode;
 use crate::{NodeId, NodeStatus};
 
@@ -25,33 +25,27 @@ const ABSENT_MAX: usize = 2 * ABSENT_PER_ROUND;
 
 impl Swim {
     /// Starts dialling a member that left, died or does not answer, and the seeds that led to it.
-    pub(in crate::proto) fn await_return(&self, io: &mut Io, members: &Members, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn await_return(&self, cx: &mut Context, id: &NodeId) {
         if !self.leave.has_begun() {
-            let wait = first_wait(io, members);
-            io.timers.set_by(Timer::DialMissing(id.clone()), now.time + wait);
-            self.seeds.retry_for(io, members, id, now);
+            let wait = first_wait(cx);
+            cx.io.timers.set_by(Timer::DialMissing(id.clone()), cx.now.time + wait);
+            self.seeds.retry_for(cx, id);
         }
     }
 
     /// Dials absent members until they are forgotten. One that returns with no seed up would found an empty cluster.
-    pub(in crate::proto) fn dial_absent(
-        &self,
-        io: &mut Io,
-        members: &Members,
-        config: &ProtocolConfig,
-        now: Now,
-    ) {
-        if self.leave.has_begun() || members.len() == members.live() {
+    pub(in crate::proto) fn dial_absent(&self, cx: &mut Context) {
+        if self.leave.has_begun() || cx.members.len() == cx.members.live() {
             return;
         }
-        let absent = latest_absent(io, members);
-        let every = EVERY.max(config.ping_interval);
+        let absent = latest_absent(cx);
+        let every = EVERY.max(cx.config.ping_interval);
         let rounds = if absent.len() > ABSENT_PER_ROUND { 2 } else { 1 };
-        io.timers.set(Timer::DialAbsent, now.time + every * rounds);
-        let hears_nobody = now.time.since(self.isolation.heard()) > every;
+        cx.io.timers.set(Timer::DialAbsent, cx.now.time + every * rounds);
+        let hears_nobody = cx.now.time.since(self.isolation.heard()) > every;
         for (place, address) in absent {
-            if hears_nobody || is_successor_of(members, &place) {
-                io.outputs.push_back(Output::DialMissing { to: place.node_id, address });
+            if hears_nobody || is_successor_of(&cx.members, &place) {
+                cx.io.outputs.push_back(Output::DialMissing { to: place.node_id, address });
             }
         }
     }
@@ -59,63 +53,63 @@ impl Swim {
 
 impl Protocol {
     /// Dials a member that has recently gone missing, and schedules the next round.
-    pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId) {
         if self.swim.leave.has_begun() {
             return;
         }
-        let Some(member) = self.members.get(id) else { return };
+        let Some(member) = self.cx.members.get(id) else { return };
         let status = member.status;
         let linked = member.linked;
         let address = member.body.address;
         let is_over = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
             NodeStatus::Alive => !member.is_unanswering(),
-            _ => now.time.since(member.since) >= REDIALLED_FOR,
+            _ => self.cx.now.time.since(member.since) >= REDIALLED_FOR,
         };
         // Another member may have the address by now.
         let is_taken = || {
-            self.members.others().any(|(other, m)| other != id && m.is_live() && m.body.address == address)
+            self.cx.members.others().any(|(other, m)| other != id && m.is_live() && m.body.address == address)
         };
         if is_over || is_taken() {
             if !member.is_live() {
-                plan_absent_dials(&mut self.io, now);
+                plan_absent_dials(&mut self.cx);
             }
             return;
         }
         // A member that left is still shutting down while its connection is open.
         if status != NodeStatus::Left || !linked {
-            self.io.outputs.push_back(Output::DialMissing { to: id.clone(), address });
+            self.cx.io.outputs.push_back(Output::DialMissing { to: id.clone(), address });
         }
         match status {
-            NodeStatus::Suspect => self.ask_sign_of_life(id, now),
+            NodeStatus::Suspect => self.ask_sign_of_life(id),
             // If the old process is alive after all, it refutes this.
-            NodeStatus::Dead if linked => self.io.send_dead(&self.members, id),
+            NodeStatus::Dead if linked => self.cx.send_dead(id),
             _ => {}
         }
-        let next = shared_interval(&self.members, EVERY);
-        self.io.timers.set(Timer::DialMissing(id.clone()), now.time + next);
+        let next = shared_interval(&self.cx.members, EVERY);
+        self.cx.io.timers.set(Timer::DialMissing(id.clone()), self.cx.now.time + next);
     }
 
     /// Contacts a random dead member, so that a healed partition merges. Includes members that left without a signed
     /// claim, or a false report of a leave could keep the halves apart.
-    pub(in crate::proto) fn heal_partition(&mut self, now: Now) {
-        self.io.timers.set(Timer::HealPartition, now.time + self.config.push_pull_interval / 4);
-        let dead = self.members.ids_where(Member::is_gone_unsigned);
-        let lost = self.swim.lost.pick_member(&mut self.io, &self.members);
+    pub(in crate::proto) fn heal_partition(&mut self) {
+        self.cx.io.timers.set(Timer::HealPartition, self.cx.now.time + self.cx.config.push_pull_interval / 4);
+        let dead = self.cx.members.ids_where(Member::is_gone_unsigned);
+        let lost = self.swim.lost.pick_member(&mut self.cx);
         if self.swim.leave.has_begun() {
             return;
         }
         if let Some(id) = lost {
-            self.io.dial(&self.members, &id);
+            self.cx.dial(&id);
         }
         if dead.is_empty() {
             return;
         }
-        let id = &dead[self.io.rng.usize(..dead.len())];
-        if self.members.is_linked(id) {
-            self.io.send_dead(&self.members, id);
+        let id = &dead[self.cx.io.rng.usize(..dead.len())];
+        if self.cx.members.is_linked(id) {
+            self.cx.send_dead(id);
         } else {
-            self.io.dial(&self.members, id);
+            self.cx.dial(id);
         }
     }
 }
@@ -127,12 +121,12 @@ pub(super) fn shared_interval(members: &Members, every: Duration) -> Duration {
 }
 
 /// Draws the delay before the first dial to a missing member.
-pub(super) fn first_wait(io: &mut Io, members: &Members) -> Duration {
-    FIRST + io.jitter(shared_interval(members, EVERY).saturating_sub(EVERY))
+pub(super) fn first_wait(cx: &mut Context) -> Duration {
+    FIRST + cx.io.jitter(shared_interval(&cx.members, EVERY).saturating_sub(EVERY))
 }
 
 /// Stops dialling after a permanent refusal: another node has the address, or this node is not trusted.
-pub(super) fn stop_if_refused(io: &mut Io, members: &mut Members, id: &NodeId, code: Option<CloseCode>) {
+pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseCode>) {
     let temporary = [
         CloseCode::LEFT,
         CloseCode::RESTARTING,
@@ -142,28 +136,28 @@ pub(super) fn stop_if_refused(io: &mut Io, members: &mut Members, id: &NodeId, c
         CloseCode::TOO_MANY_CONNECTIONS,
     ];
     if code.is_some_and(|code| !temporary.contains(&code)) {
-        io.timers.clear(&Timer::DialMissing(id.clone()));
-        members.note(id, |member| member.refuses = true);
+        cx.io.timers.clear(&Timer::DialMissing(id.clone()));
+        cx.members.note(id, |member| member.refuses = true);
     }
 }
 
 /// Starts the rounds of `dial_absent`, unless they are running.
-pub(in crate::proto) fn plan_absent_dials(io: &mut Io, now: Now) {
-    if io.timers.at(&Timer::DialAbsent).is_none() {
-        io.timers.set(Timer::DialAbsent, now.time + FIRST);
+pub(in crate::proto) fn plan_absent_dials(cx: &mut Context) {
+    if cx.io.timers.at(&Timer::DialAbsent).is_none() {
+        cx.io.timers.set(Timer::DialAbsent, cx.now.time + FIRST);
     }
 }
 
 /// The members that went last, except those whose address a later member took.
-fn latest_absent(io: &Io, members: &Members) -> Vec<(RingPlace, SocketAddr)> {
+fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
     let (live, mut gone): (Vec<_>, Vec<_>) =
-        members.iter().map(|(_, member)| member).partition(|member| member.is_live());
+        cx.members.iter().map(|(_, member)| member).partition(|member| member.is_live());
     let mut taken: BTreeSet<_> = live.iter().map(|member| member.body.address).collect();
     gone.sort_by_key(|member| Reverse(member.since));
     let mut absent = Vec::new();
     for member in gone {
         let is_last_at_address = taken.insert(member.body.address);
-        let is_missing = io.timers.at(&Timer::DialMissing(member.body.node_id.clone())).is_some();
+        let is_missing = cx.io.timers.at(&Timer::DialMissing(member.body.node_id.clone())).is_some();
         let is_shutting_down = member.status != NodeStatus::Dead && member.linked;
         if is_last_at_address && !member.refuses && !is_missing && !is_shutting_down {
             absent.push((RingPlace::of(member), member.body.address));

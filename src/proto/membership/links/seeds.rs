@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::overlay::Overlay;
 use super::rejoin::{first_wait, shared_interval};
-use crate::proto::{Io, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
+use crate::proto::{Context, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
 use crate::util::backoff;
 use crate::{NodeId, NodeStatus};
 
@@ -63,7 +63,7 @@ impl Seed {
     }
 
     /// The interval between contacts while the seed leads to no present member.
-    fn interval(&self, members: &Members, sync_state: &SyncState, now: Time) -> Duration {
+    fn interval(&self, cx: &Context, sync_state: &SyncState) -> Duration {
         match self.answer {
             Some(Answer::Member(_)) => SILENT,
             // When nodes start together, a name gains its addresses one by one.
@@ -73,7 +73,8 @@ impl Seed {
                 backoff::after(self.refusals.saturating_sub(1), REFUSED_MIN, REFUSED_MAX)
             }
             Some(Answer::Silence) | None => {
-                shared_interval(members, if now.since(self.since) < LONG { SILENT } else { SILENT_LONG })
+                let every = if cx.now.time.since(self.since) < LONG { SILENT } else { SILENT_LONG };
+                shared_interval(&cx.members, every)
             }
         }
     }
@@ -90,19 +91,19 @@ impl Seeds {
     }
 
     /// Ends the back-off of the seeds that refused this node.
-    pub(in crate::proto) fn retry_refused(&mut self, io: &mut Io, now: Now) {
+    pub(in crate::proto) fn retry_refused(&mut self, cx: &mut Context) {
         for (number, seed) in self.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
             seed.refusals = 0;
-            io.timers.set(Timer::Seed(*number), now.time);
+            cx.io.timers.set(Timer::Seed(*number), cx.now.time);
         }
     }
 
     /// Contacts the seeds that led to a missing member, since they will lead to its replacement.
-    pub(super) fn retry_for(&self, io: &mut Io, members: &Members, missing: &NodeId, now: Now) {
+    pub(super) fn retry_for(&self, cx: &mut Context, missing: &NodeId) {
         for (number, seed) in &self.0 {
             if matches!(&seed.answer, Some(Answer::Member(id)) if id == missing) {
-                let wait = first_wait(io, members);
-                io.timers.set_by(Timer::Seed(*number), now.time + wait);
+                let wait = first_wait(cx);
+                cx.io.timers.set_by(Timer::Seed(*number), cx.now.time + wait);
             }
         }
     }
@@ -114,46 +115,48 @@ impl Protocol {
         self.enter(now);
         let seed = Seed { asked: now.time, answer: None, since: now.time, refusals: 0 };
         self.swim.seeds.0.insert(number, seed);
-        self.io.outputs.push_back(Output::AskSeed { number });
+        self.cx.io.outputs.push_back(Output::AskSeed { number });
     }
 
     pub(crate) fn drop_seed(&mut self, number: u64) {
         self.swim.seeds.0.remove(&number);
-        self.io.timers.clear(&Timer::Seed(number));
+        self.cx.io.timers.clear(&Timer::Seed(number));
     }
 
-    pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer, now: Now) {
+    pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer) {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
-        seed.note_answer(answer, now.time);
-        if let Some(id) = seed.present_member(&self.members, &self.swim.overlay) {
-            self.watch_seed(number, &id, now);
+        seed.note_answer(answer, self.cx.now.time);
+        if let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay) {
+            self.watch_seed(number, &id);
             return;
         }
-        let wait = seed.interval(&self.members, &self.sync_state, now.time);
-        let at = seed.asked + wait + self.io.jitter(wait / 4);
-        self.io.timers.set(Timer::Seed(number), at.max(now.time));
+        let wait = seed.interval(&self.cx, &self.sync_state);
+        let at = seed.asked + wait + self.cx.io.jitter(wait / 4);
+        self.cx.io.timers.set(Timer::Seed(number), at.max(self.cx.now.time));
     }
 
-    pub(in crate::proto) fn ask_seed(&mut self, number: u64, now: Now) {
+    pub(in crate::proto) fn ask_seed(&mut self, number: u64) {
         if self.swim.leave.has_begun() {
             return;
         }
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
-        if now.time.since(seed.asked) < ANSWERED
-            && let Some(id) = seed.present_member(&self.members, &self.swim.overlay)
+        if self.cx.now.time.since(seed.asked) < ANSWERED
+            && let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay)
         {
-            self.watch_seed(number, &id, now);
+            self.watch_seed(number, &id);
             return;
         }
-        seed.asked = now.time;
-        self.io.outputs.push_back(Output::AskSeed { number });
+        seed.asked = self.cx.now.time;
+        self.cx.io.outputs.push_back(Output::AskSeed { number });
     }
 
     /// Pings a seed's member if it has been quiet.
-    fn watch_seed(&mut self, number: u64, id: &NodeId, now: Now) {
-        if self.members.get(id).is_some_and(|m| m.linked && !m.is_heard_within(UNHEARD, now.time)) {
-            self.ask_sign_of_life(id, now);
+    fn watch_seed(&mut self, number: u64, id: &NodeId) {
+        if self.cx.members.get(id).is_some_and(|m| m.linked && !m.is_heard_within(UNHEARD, self.cx.now.time))
+        {
+            self.ask_sign_of_life(id);
         }
-        self.io.timers.set(Timer::Seed(number), now.time + shared_interval(&self.members, UNHEARD));
+        let wait = shared_interval(&self.cx.members, UNHEARD);
+        self.cx.io.timers.set(Timer::Seed(number), self.cx.now.time + wait);
     }
 }

@@ -76,51 +76,51 @@ impl Members {
 
 impl Protocol {
     /// Raises the epoch above a later one that a peer remembers: this node lost its state or its clock went back.
-    pub(in crate::proto) fn raise_epoch_for_peer(&mut self, remembered: u64, now: Now) {
-        let epoch = self.members.me().body.epoch;
-        if remembered <= epoch || remembered >= now.wall_ms.saturating_add(AHEAD_MAX_MS) {
+    pub(in crate::proto) fn raise_epoch_for_peer(&mut self, remembered: u64) {
+        let epoch = self.cx.members.me().body.epoch;
+        if remembered <= epoch || remembered >= self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS) {
             return;
         }
-        if self.swim.epoch_guard.allow_or_defer(remembered, now.time) {
-            self.raise_epoch(remembered, now);
+        if self.swim.epoch_guard.allow_or_defer(remembered, self.cx.now.time) {
+            self.raise_epoch(remembered);
         }
     }
 
-    pub(in crate::proto) fn raise_deferred_epoch(&mut self, now: Now) {
+    pub(in crate::proto) fn raise_deferred_epoch(&mut self) {
         let remembered = std::mem::take(&mut self.swim.epoch_guard.deferred);
-        self.raise_epoch_for_peer(remembered, now);
+        self.raise_epoch_for_peer(remembered);
     }
 
     /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or its clock went back.
-    pub(in crate::proto) fn raise_epoch_for_records(&mut self, sender: &NodeId, used: u64, now: Now) {
-        let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        if used > latest || !self.swim.epoch_guard.allow_for_report(now.time) {
+    pub(in crate::proto) fn raise_epoch_for_records(&mut self, sender: &NodeId, used: u64) {
+        let latest = self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS);
+        if used > latest || !self.swim.epoch_guard.allow_for_report(self.cx.now.time) {
             return; // a later exchange reveals it again
         }
-        self.io.counters.impersonations += 1;
+        self.cx.io.counters.impersonations += 1;
         let reason = format!("{sender} holds records of this node that this process did not write");
-        self.members.report_conflict(&mut self.io, &reason, now);
-        self.raise_epoch(self.members.me().body.epoch.max(used), now);
+        self.cx.report_conflict(&reason);
+        self.raise_epoch(self.cx.members.me().body.epoch.max(used));
     }
 
-    pub(in crate::proto) fn raise_epoch(&mut self, above: u64, now: Now) {
-        let epoch = draw_epoch(&mut self.io.rng, above, now);
-        self.begin_epoch(epoch, now);
+    pub(in crate::proto) fn raise_epoch(&mut self, above: u64) {
+        let epoch = draw_epoch(&mut self.cx.io.rng, above, self.cx.now);
+        self.begin_epoch(epoch);
     }
 
     /// Switches to a later epoch and republishes this node's records.
-    pub(in crate::proto) fn begin_epoch(&mut self, epoch: u64, now: Now) {
-        if epoch <= self.members.me().body.epoch {
+    pub(in crate::proto) fn begin_epoch(&mut self, epoch: u64) {
+        if epoch <= self.cx.members.me().body.epoch {
             return; // its dots are used
         }
-        self.switch_epoch(epoch, now);
+        self.switch_epoch(epoch);
     }
 
     /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then the clock may be
     /// wrong at present, and only an exchange can tell.
-    pub(in crate::proto) fn correct_epoch_if_alone(&mut self, now: Now) {
-        if is_future(self.members.me().body.epoch, now.wall_ms) && self.swim.dials.links() == 0 {
-            self.correct_epoch(now);
+    pub(in crate::proto) fn correct_epoch_if_alone(&mut self) {
+        if is_future(self.cx.members.me().body.epoch, self.cx.now.wall_ms) && self.swim.dials.links() == 0 {
+            self.correct_epoch();
         }
     }
 
@@ -128,27 +128,28 @@ impl Protocol {
     ///
     /// The new epoch follows this node's earlier ones. Peers refuse records beyond a live member's claim, and would
     /// never report those that this node knows already.
-    pub(in crate::proto) fn correct_epoch(&mut self, now: Now) {
+    pub(in crate::proto) fn correct_epoch(&mut self) {
         if self.swim.leave.has_begun() {
             return;
         }
-        let earlier = self.store.last_own_epoch(now.wall_ms.saturating_add(AHEAD_MAX_MS));
-        let epoch = draw_epoch(&mut self.io.rng, earlier, now);
-        self.on_member(&self.me.clone(), MemberChange::EpochWithdrawn, now);
-        self.switch_epoch(epoch, now);
-        self.swim.seeds.retry_refused(&mut self.io, now);
+        let earlier = self.store.last_own_epoch(self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS));
+        let epoch = draw_epoch(&mut self.cx.io.rng, earlier, self.cx.now);
+        self.on_member(&self.me.clone(), MemberChange::EpochWithdrawn);
+        self.switch_epoch(epoch);
+        self.swim.seeds.retry_refused(&mut self.cx);
     }
 
-    fn switch_epoch(&mut self, epoch: u64, now: Now) {
-        self.io.counters.epochs_begun += 1;
+    fn switch_epoch(&mut self, epoch: u64) {
+        let now = self.cx.now;
+        self.cx.io.counters.epochs_begun += 1;
         self.change_member(&self.me.clone(), |core| {
             core.store.new_epoch(epoch, now);
-            core.update_claim(now, |body| {
+            core.update_claim(|body| {
                 body.epoch = epoch;
                 body.incarnation = 0;
             });
         });
-        self.flush_soon(now);
+        self.flush_soon();
     }
 }
 

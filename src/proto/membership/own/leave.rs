@@ -44,25 +44,25 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
-        self.update_claim(now, |body| {
+        self.update_claim(|body| {
             body.left = true;
             body.incarnation = body.incarnation.saturating_add(1);
         });
-        self.flush_now(now);
+        self.flush_now();
         self.swim.leave.begun = true;
-        self.members.update(&self.me.clone(), now.time, |member| member.status = NodeStatus::Left);
-        self.io.timers.set(Timer::Leave, now.time + LEAVE_MAX);
+        self.cx.members.update(&self.me.clone(), now.time, |member| member.status = NodeStatus::Left);
+        self.cx.io.timers.set(Timer::Leave, now.time + LEAVE_MAX);
         self.end_leave_if_spread();
     }
 
     pub(in crate::proto) fn end_leave_if_spread(&mut self) {
-        let is_signed = self.io.timers.at(&Timer::Sign).is_none();
+        let is_signed = self.cx.io.timers.at(&Timer::Sign).is_none();
         if self.swim.leave.has_begun()
             && is_signed
-            && !self.members.is_last_source(&self.sync_state)
+            && !self.cx.members.is_last_source(&self.sync_state)
             && !self.has_unsent()
         {
-            self.swim.leave.end(&mut self.io);
+            self.swim.leave.end(&mut self.cx.io);
         }
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::EventKind;
 use crate::proto::membership::table::claims::signed_message;
 use crate::proto::membership::table::stored_claim::{StoredClaim, chain_hash};
-use crate::proto::{ChainTerm, CoreCrypto, Io, Member, Now, Protocol, ProtocolConfig, Timer};
+use crate::proto::{ChainTerm, Context, CoreCrypto, Member, Now, Protocol, ProtocolConfig, Timer};
 use crate::wire::{ClaimBody, Packet, SignedClaim, kind, limits};
 
 /// The wait after the key failed to sign. Less burdens a failing key; more delays a refutation.
@@ -27,45 +27,47 @@ pub(in crate::proto) enum OwnClaim {
 
 impl Protocol {
     /// Signs the first claim and adds this node to its own member table.
-    pub(in crate::proto) fn insert_self(&mut self, now: Now) {
+    pub(in crate::proto) fn insert_self(&mut self) {
+        let now = self.cx.now;
         let body = ClaimBody {
             node_id: self.me.clone(),
-            epoch: self.config.epoch,
+            epoch: self.cx.config.epoch,
             incarnation: 0,
             left: false,
-            address: self.config.address,
-            zone: self.config.zone.clone(),
-            tags: self.config.tags.clone(),
+            address: self.cx.config.address,
+            zone: self.cx.config.zone.clone(),
+            tags: self.cx.config.tags.clone(),
         };
         let chain = self.crypto.chain();
         let signed = if self.crypto.is_slow() {
-            self.publish_claim(now);
-            with_signature(&self.config, &body, Bytes::new(), &chain)
+            self.publish_claim();
+            with_signature(&self.cx.config, &body, Bytes::new(), &chain)
         } else {
-            body.sign(&mut self.io, &self.config, &*self.crypto, &chain)
+            body.sign(&mut self.cx, &*self.crypto, &chain)
         };
-        self.members.keep_chain(signed.chain_hash, &chain);
-        let mut member = Member::new(body, &signed, self.members.place_of(&self.me), now.time, now.wall_ms);
+        self.cx.members.keep_chain(signed.chain_hash, &chain);
+        let mut member =
+            Member::new(body, &signed, self.cx.members.place_of(&self.me), now.time, now.wall_ms);
         member.cause = "this node".into();
-        member.notes_mut().signed_types = self.config.signed.clone();
-        self.members.insert(member, now.time);
+        member.notes_mut().signed_types = self.cx.config.signed.clone();
+        self.cx.members.insert(member, now.time);
     }
 
     /// Changes this node's claim and spreads it.
-    pub(super) fn update_claim(&mut self, now: Now, change: impl FnOnce(&mut ClaimBody)) {
-        self.members.update(&self.me.clone(), now.time, |member| change(&mut member.body));
-        self.publish_claim(now);
+    pub(super) fn update_claim(&mut self, change: impl FnOnce(&mut ClaimBody)) {
+        self.cx.members.update(&self.me.clone(), self.cx.now.time, |member| change(&mut member.body));
+        self.publish_claim();
     }
 
     /// Signs and spreads the claim. Until the key answers, peers get the previous one: unsigned would look forged.
-    fn publish_claim(&mut self, now: Now) {
+    fn publish_claim(&mut self) {
         if !self.crypto.is_slow() {
-            let body = self.members.me().body.clone();
-            let signature = self.crypto.sign(&claim_message(&self.config, &body));
-            self.spread_own_claim(&body, signature, now);
+            let body = self.cx.members.me().body.clone();
+            let signature = self.crypto.sign(&claim_message(&self.cx.config, &body));
+            self.spread_own_claim(&body, signature);
             return;
         }
-        self.io.timers.set_by(Timer::Sign, now.time + OVERDUE);
+        self.cx.io.timers.set_by(Timer::Sign, self.cx.now.time + OVERDUE);
         if matches!(self.swim.own_claim, OwnClaim::Idle) {
             self.swim.own_claim = OwnClaim::Wanted;
         }
@@ -76,98 +78,99 @@ impl Protocol {
         if !matches!(self.swim.own_claim, OwnClaim::Wanted) {
             return None;
         }
-        let body = &self.members.me().body;
+        let body = &self.cx.members.me().body;
         self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
-        Some(claim_message(&self.config, body))
+        Some(claim_message(&self.cx.config, body))
     }
 
     /// Takes the signature for `claim_to_sign`; `None` if the key failed.
     pub(crate) fn claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let OwnClaim::Signing(body) = std::mem::take(&mut self.swim.own_claim) else { return };
-        let is_outdated = signature.is_some() && *body != self.members.me().body;
-        self.spread_own_claim(&body, signature, now);
+        let is_outdated = signature.is_some() && *body != self.cx.members.me().body;
+        self.spread_own_claim(&body, signature);
         if is_outdated {
-            self.publish_claim(now);
+            self.publish_claim();
         }
-        self.continue_leave(now);
+        self.continue_leave();
     }
 
     /// Whether this node has a claim to introduce itself with.
     pub(crate) fn has_signed_claim(&self) -> bool {
-        !self.members.me().signed.signature().is_empty()
+        !self.cx.members.me().signed.signature().is_empty()
     }
 
-    fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>, now: Now) {
+    fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>) {
         let Some(signature) = signature else {
-            self.io.counters.sign_failures += 1;
-            self.io.timers.set(Timer::Sign, now.time + RETRY);
+            self.cx.io.counters.sign_failures += 1;
+            self.cx.io.timers.set(Timer::Sign, self.cx.now.time + RETRY);
             return;
         };
-        self.io.timers.clear(&Timer::Sign);
+        self.cx.io.timers.clear(&Timer::Sign);
         let chain = self.crypto.chain();
-        let before = self.members.me().signed.chain_hash;
-        let signed = with_signature(&self.config, body, signature, &chain);
+        let before = self.cx.members.me().signed.chain_hash;
+        let signed = with_signature(&self.cx.config, body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
         let with_chain = SignedClaim { chain: Some(chain.clone()), ..signed.clone() };
-        self.members.keep_chain(signed.chain_hash, &chain);
-        self.members.update(&self.me.clone(), now.time, |member| member.signed = StoredClaim::of(&signed));
-        self.swim.piggyback.queue(&self.members, &self.me.clone(), kind::CLAIM, &signed);
+        self.cx.members.keep_chain(signed.chain_hash, &chain);
+        self.cx.members.update(&self.me, self.cx.now.time, |member| member.signed = StoredClaim::of(&signed));
+        self.swim.piggyback.queue(&self.cx.members, &self.me, kind::CLAIM, &signed);
         let sent = if first { with_chain } else { signed };
-        self.spread(Packet::of(kind::CLAIM, &sent), body.left, now);
+        self.spread(Packet::of(kind::CLAIM, &sent), body.left);
     }
 
-    pub(in crate::proto) fn retry_signing(&mut self, now: Now) {
+    pub(in crate::proto) fn retry_signing(&mut self) {
         if matches!(self.swim.own_claim, OwnClaim::Signing(_)) {
-            self.io.counters.sign_failures += 1;
+            self.cx.io.counters.sign_failures += 1;
         }
-        self.publish_claim(now);
-        self.continue_leave(now);
+        self.publish_claim();
+        self.continue_leave();
     }
 
     /// Signs the claim again after a certificate change.
-    pub(in crate::proto) fn re_sign_claim(&mut self, now: Now) {
+    pub(in crate::proto) fn re_sign_claim(&mut self) {
         self.swim.own_claim = OwnClaim::Idle;
-        self.update_claim(now, |body| body.incarnation = body.incarnation.saturating_add(1));
+        self.update_claim(|body| body.incarnation = body.incarnation.saturating_add(1));
     }
 
-    fn continue_leave(&mut self, now: Now) {
+    fn continue_leave(&mut self) {
         if self.swim.leave.has_begun() {
-            self.flush_now(now);
+            self.flush_now();
             self.end_leave_if_spread();
         }
     }
 
     /// Notes the validity of this node's certificate.
     pub(crate) fn note_own_term(&mut self, term: ChainTerm) {
-        self.members.note(&self.me.clone(), |member| member.term = Some(term));
+        self.cx.members.note(&self.me.clone(), |member| member.term = Some(term));
     }
 
     /// Replaces this node's tags, which the caller has checked.
     pub(crate) fn set_tags(&mut self, tags: BTreeMap<String, String>, now: Now) {
+        self.cx.now = now;
         debug_assert!(limits::check_tags(&tags).is_ok());
-        if self.members.me().body.tags == tags {
+        if self.cx.members.me().body.tags == tags {
             return;
         }
-        self.update_claim(now, |body| {
+        self.update_claim(|body| {
             body.tags = tags;
             body.incarnation = body.incarnation.saturating_add(1);
         });
-        self.event(EventKind::NodeUpdate, &self.me.clone(), "its tags were set", now);
+        self.event(EventKind::NodeUpdate, &self.me.clone(), "its tags were set");
     }
 
     /// Advertises a new address. Existing connections stay.
     pub(crate) fn move_to(&mut self, address: SocketAddr, now: Now) {
         self.enter(now);
-        if self.members.me().body.address == address || self.swim.leave.has_begun() {
+        if self.cx.members.me().body.address == address || self.swim.leave.has_begun() {
             return;
         }
-        self.update_claim(now, |body| {
+        self.update_claim(|body| {
             body.address = address;
             body.incarnation = body.incarnation.saturating_add(1);
         });
-        self.event(EventKind::NodeUpdate, &self.me.clone(), "its address has changed", now);
+        self.event(EventKind::NodeUpdate, &self.me.clone(), "its address has changed");
     }
 }
 
@@ -175,16 +178,15 @@ impl ClaimBody {
     /// Signs the claim at once. The signature is empty if the key fails.
     pub(in crate::proto) fn sign(
         &self,
-        io: &mut Io,
-        config: &ProtocolConfig,
+        cx: &mut Context,
         crypto: &dyn CoreCrypto,
         chain: &[u8],
     ) -> SignedClaim {
-        let signature = crypto.sign(&claim_message(config, self));
+        let signature = crypto.sign(&claim_message(&cx.config, self));
         if signature.is_none() {
-            io.counters.sign_failures += 1;
+            cx.io.counters.sign_failures += 1;
         }
-        with_signature(config, self, signature.unwrap_or_default(), chain)
+        with_signature(&cx.config, self, signature.unwrap_or_default(), chain)
     }
 }
 

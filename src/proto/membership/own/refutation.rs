@@ -1,7 +1,7 @@
 //! Refutation (SWIM §4.2): a node that is reported suspect or dead raises its incarnation and spreads a new claim.
 
 use crate::NodeId;
-use crate::proto::{Member, Now, Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion};
+use crate::proto::{Member, Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion};
 use crate::wire::Accusation;
 
 #[derive(Clone, Debug, Default)]
@@ -33,51 +33,51 @@ impl Refutation {
 
 impl Protocol {
     /// Handles an accusation against this node.
-    pub(in crate::proto) fn on_accused(&mut self, from: &NodeId, accusation: &Accusation, now: Now) {
+    pub(in crate::proto) fn on_accused(&mut self, from: &NodeId, accusation: &Accusation) {
         let Accusation { epoch, incarnation, dead, .. } = *accusation;
         // If the accuser has just returned, it was the absent one.
-        let longest = suspicion::longest(&self.config, self.members.live());
-        let is_back = |member: &Member| member.returns > 0 && now.time.since(member.since) < longest;
-        let was_away = dead && !self.members.get(&accusation.accuser).is_some_and(is_back);
-        let mine = &self.members.me().body;
+        let longest = suspicion::longest(&self.cx.config, self.cx.members.live());
+        let is_back = |member: &Member| member.returns > 0 && self.cx.now.time.since(member.since) < longest;
+        let was_away = dead && !self.cx.members.get(&accusation.accuser).is_some_and(is_back);
+        let mine = &self.cx.members.me().body;
         if epoch == mine.epoch && incarnation >= mine.incarnation {
             if was_away {
-                self.members.note_return(&self.me.clone());
+                self.cx.members.note_return(&self.me.clone());
             }
-            self.refute(incarnation, from, now);
+            self.refute(incarnation, from);
         } else if epoch <= mine.epoch {
-            self.io.send_claim(&self.members, from, &self.me.clone());
+            self.cx.send_claim(from, &self.me.clone());
         }
     }
 
     /// Refutes an accusation of this node's current or a later incarnation.
-    pub(in crate::proto) fn refute(&mut self, accused: u64, sender: &NodeId, now: Now) {
-        let mine = self.members.me();
+    pub(in crate::proto) fn refute(&mut self, accused: u64, sender: &NodeId) {
+        let mine = self.cx.members.me();
         if mine.body.left || accused < mine.body.incarnation {
             return;
         }
         // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its bound.
         self.swim.refutation.note_accusation(mine.body.incarnation, sender);
-        let earliest = self.swim.refutation.earliest(&self.config);
-        if earliest <= now.time {
-            self.refute_now(now);
+        let earliest = self.swim.refutation.earliest(&self.cx.config);
+        if earliest <= self.cx.now.time {
+            self.refute_now();
         } else {
-            self.io.timers.set_by(Timer::Refute, earliest);
+            self.cx.io.timers.set_by(Timer::Refute, earliest);
         }
     }
 
-    pub(in crate::proto) fn refute_now(&mut self, now: Now) {
+    pub(in crate::proto) fn refute_now(&mut self) {
         let Some(above) = self.swim.refutation.pending.take() else { return };
-        if self.members.me().body.incarnation > above {
+        if self.cx.members.me().body.incarnation > above {
             return; // another change has raised it meanwhile
         }
-        self.swim.refutation.last = Some(now.time);
-        self.io.counters.refutations += 1;
+        self.swim.refutation.last = Some(self.cx.now.time);
+        self.cx.io.counters.refutations += 1;
         if self.swim.refutation.is_new_sender {
             self.swim.refutation.is_new_sender = false;
             self.swim.timeouts.awareness.degrade(1);
         }
-        self.update_claim(now, |body| body.incarnation = body.incarnation.saturating_add(1));
+        self.update_claim(|body| body.incarnation = body.incarnation.saturating_add(1));
     }
 
     #[cfg(any(test, feature = "fuzzing"))]

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::members::rank;
 use crate::NodeId;
-use crate::proto::{Io, Members, Now, Protocol, Time, Timer};
+use crate::proto::{Context, Protocol, Time, Timer};
 use crate::wire::{Packet, SignedClaim, kind};
 
 /// The minimum delay, in which a claim that is already being relayed can arrive.
@@ -20,20 +20,20 @@ const SPREAD: Duration = Duration::from_secs(2);
 pub(in crate::proto) struct Announcements(BTreeMap<NodeId, Time>);
 
 impl Announcements {
-    pub(in crate::proto) fn schedule(&mut self, io: &mut Io, id: &NodeId, now: Now) {
-        let at = now.time + WAIT + io.jitter(SPREAD);
+    pub(in crate::proto) fn schedule(&mut self, cx: &mut Context, id: &NodeId) {
+        let at = cx.now.time + WAIT + cx.io.jitter(SPREAD);
         self.0.entry(id.clone()).or_insert(at);
-        io.timers.set_by(Timer::Announce, at);
+        cx.io.timers.set_by(Timer::Announce, at);
     }
 
     /// Cancels an announcement because another node has spread the claim.
-    pub(in crate::proto) fn suppress(&mut self, members: &Members, signed: &SignedClaim, now: Now) {
+    pub(in crate::proto) fn suppress(&mut self, cx: &Context, signed: &SignedClaim) {
         if self.0.is_empty() {
             return;
         }
-        let Some(claim) = signed.checked_body(now) else { return };
+        let Some(claim) = signed.checked_body(cx.now) else { return };
         // An older claim is no substitute.
-        if members.get(&claim.node_id).is_some_and(|member| rank(&claim) >= rank(&member.body)) {
+        if cx.members.get(&claim.node_id).is_some_and(|member| rank(&claim) >= rank(&member.body)) {
             self.0.remove(&claim.node_id);
         }
     }
@@ -46,20 +46,18 @@ impl Announcements {
 }
 
 impl Protocol {
-    pub(in crate::proto) fn announce(&mut self, now: Now) {
-        for id in self.swim.announcements.take_due(now.time) {
+    pub(in crate::proto) fn announce(&mut self) {
+        for id in self.swim.announcements.take_due(self.cx.now.time) {
             // A claim without its status would revive a dead member.
-            if !self.members.is_live(&id)
-                || self.members.is_meshed(&self.config) && self.members.is_linked(&id)
-            {
+            if !self.cx.members.is_live(&id) || self.cx.is_meshed() && self.cx.members.is_linked(&id) {
                 continue;
             }
-            if let Some(claim) = self.members.claim_with_chain(&id) {
-                self.spread(Packet::of(kind::CLAIM, &claim), false, now);
+            if let Some(claim) = self.cx.members.claim_with_chain(&id) {
+                self.spread(Packet::of(kind::CLAIM, &claim), false);
             }
         }
         if let Some(next) = self.swim.announcements.0.values().min() {
-            self.io.timers.set(Timer::Announce, *next);
+            self.cx.io.timers.set(Timer::Announce, *next);
         }
     }
 }

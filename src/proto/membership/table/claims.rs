@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
 use crate::proto::membership::links::rejoin::plan_absent_dials;
-use crate::proto::{CoreCrypto, Io, Member, Members, Now, Protocol, Time};
+use crate::proto::{Context, CoreCrypto, Member, Members, Now, Protocol, Time};
 use crate::wire::{Accusation, ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
 use crate::{EventKind, NodeId, NodeStatus};
 
@@ -27,11 +27,11 @@ pub(in crate::proto) struct ClaimRequests(BTreeMap<NodeId, Time>);
 
 impl ClaimRequests {
     /// Requests a claim and its certificates from the peer that named it.
-    pub(super) fn request(&mut self, io: &mut Io, members: &Members, peer: &NodeId, id: &NodeId, now: Now) {
-        let is_recent = self.0.get(id).is_some_and(|asked| now.time.since(*asked) < REQUEST_EVERY);
+    pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, id: &NodeId) {
+        let is_recent = self.0.get(id).is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
         if !is_recent && self.0.len() < REQUESTS_MAX {
-            self.0.insert(id.clone(), now.time);
-            io.send_part(members, peer, kind::NEED_CLAIM, &NeedClaim { node_id: id.clone() });
+            self.0.insert(id.clone(), cx.now.time);
+            cx.send_part(peer, kind::NEED_CLAIM, &NeedClaim { node_id: id.clone() });
         }
     }
 
@@ -144,11 +144,11 @@ impl ClaimCheck<'_> {
     }
 }
 
-impl Io {
+impl Context {
     /// Sends a peer the claim of a member, with its certificates.
-    pub(in crate::proto) fn send_claim(&mut self, members: &Members, to: &NodeId, id: &NodeId) {
-        if let Some(signed) = members.claim_with_chain(id) {
-            self.send_part(members, to, kind::CLAIM, &signed);
+    pub(in crate::proto) fn send_claim(&mut self, to: &NodeId, id: &NodeId) {
+        if let Some(signed) = self.members.claim_with_chain(id) {
+            self.send_part(to, kind::CLAIM, &signed);
         }
     }
 }
@@ -160,26 +160,26 @@ impl Protocol {
         sender: &NodeId,
         signed: &SignedClaim,
         origin: ClaimOrigin,
-        now: Now,
     ) -> ClaimOutcome {
+        let now = self.cx.now;
         let Some(body) = signed.checked_body(now) else {
-            self.io.counters.claims_refused += 1;
+            self.cx.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         };
         if body.node_id == self.me {
-            self.on_own_claim(sender, &body, signed, now);
+            self.on_own_claim(sender, &body, signed);
             return ClaimOutcome::Nothing;
         }
-        let news = would_change(&self.members, &body, &signed.body, origin, now);
-        let doubled = self.members.get(&body.node_id).is_some_and(|member| {
+        let news = would_change(&self.cx, &body, &signed.body, origin);
+        let doubled = self.cx.members.get(&body.node_id).is_some_and(|member| {
             member.is_doubled_by(&body, &signed.body) && (news || member.may_report_equivocation(now))
         });
         if !news && !doubled {
             return ClaimOutcome::Nothing;
         }
-        let Some(chain) = self.members.chain_for(signed) else {
+        let Some(chain) = self.cx.members.chain_for(signed) else {
             if !self.unknown.has_met(&body.node_id, signed.chain_hash, now.time) {
-                self.swim.claim_requests.request(&mut self.io, &self.members, sender, &body.node_id, now);
+                self.swim.claim_requests.request(&mut self.cx, sender, &body.node_id);
             }
             return ClaimOutcome::Nothing;
         };
@@ -190,10 +190,10 @@ impl Protocol {
         let is_allowed =
             if is_counted { limit.take(sender, now.time) } else { limit.has_token(sender, now.time) };
         if origin != ClaimOrigin::Directly && !is_allowed {
-            self.io.counters.claims_over_budget += 1;
+            self.cx.io.counters.claims_over_budget += 1;
             return ClaimOutcome::Nothing;
         }
-        let check = ClaimCheck { body: &body, signed, chain: &chain, cluster: &self.config.cluster };
+        let check = ClaimCheck { body: &body, signed, chain: &chain, cluster: &self.cx.config.cluster };
         if !check.names_chain() || !check.is_signed(&*self.crypto) {
             if let ClaimOrigin::Row(standing, age) = origin
                 && check.was_signed(&*self.crypto)
@@ -201,50 +201,46 @@ impl Protocol {
                 if !news {
                     return ClaimOutcome::Nothing;
                 }
-                return self.on_revoked_claim(body, signed, &chain, standing, age, now);
+                return self.on_revoked_claim(body, signed, &chain, standing, age);
             }
-            self.unknown.count_refused_claim(&mut self.io, &*self.crypto, &check, now);
+            self.unknown.count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
             self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
         if doubled {
             let what = "two different claims under one incarnation";
-            self.members.report_equivocation(&mut self.io, &body.node_id, what, now);
+            self.cx.report_equivocation(&body.node_id, what);
         }
         if !news {
             return ClaimOutcome::Nothing;
         }
-        self.members.keep_chain(signed.chain_hash, &chain);
+        self.cx.members.keep_chain(signed.chain_hash, &chain);
         self.swim.claim_requests.0.remove(&body.node_id);
         let id = body.node_id.clone();
-        if self.members.get(&id).is_none()
+        if self.cx.members.get(&id).is_none()
             && origin.gone_as(&body).is_none()
-            && let Some(gone) = self.members.next_to_evict()
+            && let Some(gone) = self.cx.members.next_to_evict()
         {
-            self.remove_member(&gone, now);
+            self.remove_member(&gone);
         }
-        match self.members.get(&id) {
-            Some(_) => self.apply_claim(body, signed, origin, now),
-            None if self.members.len() >= MEMBERS_MAX => {
-                self.io.counters.members_refused += 1;
+        match self.cx.members.get(&id) {
+            Some(_) => self.apply_claim(body, signed, origin),
+            None if self.cx.members.len() >= MEMBERS_MAX => {
+                self.cx.io.counters.members_refused += 1;
                 return ClaimOutcome::Refused;
             }
             None => {
-                self.admit(body, signed, origin, now);
+                self.admit(body, signed, origin);
                 // This node has no evidence of its own, so it takes the sender's suspicion.
                 if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin
-                    && let Some(accusation) = self.members.accusation(&id, false)
+                    && let Some(accusation) = self.cx.members.accusation(&id, false)
                 {
-                    self.suspect(
-                        &Accusation { accuser: sender.clone(), ..accusation },
-                        "a peer suspects it",
-                        now,
-                    );
+                    self.suspect(&Accusation { accuser: sender.clone(), ..accusation }, "a peer suspects it");
                 }
             }
         }
-        note_term(&mut self.members, &*self.crypto, &id);
-        self.swim.overlay.replan(&mut self.io, &self.members, &self.config, now);
+        note_term(&mut self.cx.members, &*self.crypto, &id);
+        self.swim.overlay.replan(&mut self.cx);
         ClaimOutcome::News
     }
 
@@ -257,22 +253,22 @@ impl Protocol {
         chain: &Bytes,
         standing: RowStatus,
         age: Duration,
-        now: Now,
     ) -> ClaimOutcome {
+        let now = self.cx.now;
         let is_gone = standing.is_gone_unsigned() || body.left;
-        if !is_gone || self.members.is_live(&body.node_id) || self.members.len() >= MEMBERS_MAX {
-            self.io.counters.claims_refused += 1;
+        if !is_gone || self.cx.members.is_live(&body.node_id) || self.cx.members.len() >= MEMBERS_MAX {
+            self.cx.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         }
-        self.members.keep_chain(signed.chain_hash, chain);
+        self.cx.members.keep_chain(signed.chain_hash, chain);
         let id = body.node_id.clone();
-        if self.members.get(&id).is_none() {
-            self.admit(body, signed, ClaimOrigin::Row(standing, age), now);
+        if self.cx.members.get(&id).is_none() {
+            self.admit(body, signed, ClaimOrigin::Row(standing, age));
             return ClaimOutcome::Nothing; // not worth spreading
         }
         let dead = standing == RowStatus::Dead && !body.left;
         self.change_member(&id, |core| {
-            core.members.update(&id, now.time, |member| {
+            core.cx.members.update(&id, now.time, |member| {
                 member.status = if dead { NodeStatus::Dead } else { NodeStatus::Left };
                 member.since = now.time - age;
                 member.set_claim(body, signed);
@@ -282,35 +278,37 @@ impl Protocol {
     }
 
     /// Adds a new member to the table.
-    fn admit(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin, now: Now) {
+    fn admit(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin) {
+        let now = self.cx.now;
         let id = body.node_id.clone();
-        self.members.readmit(&id);
+        self.cx.members.readmit(&id);
         let gone = origin.gone_as(&body);
-        let mut member = Member::new(body, signed, self.members.place_of(&id), now.time, now.wall_ms);
+        let mut member = Member::new(body, signed, self.cx.members.place_of(&id), now.time, now.wall_ms);
         member.cause = "first seen".into();
         if let Some(status) = gone {
             // No event, but the member can be queried and dialled.
             member.set_status(status, "already gone when first seen", now.time - origin.age());
-            self.members.insert(member, now.time);
-            plan_absent_dials(&mut self.io, now);
+            self.cx.members.insert(member, now.time);
+            plan_absent_dials(&mut self.cx);
             return;
         }
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
             member.notes_mut().suspected_since = Some(now.time - age);
         }
         // Registers that arrived before the claim become visible.
-        self.change_member(&id, |core| core.members.insert(member, now.time));
-        self.end_isolation(now);
-        self.swim.lost.renew(&self.members, &id, now);
+        self.change_member(&id, |core| core.cx.members.insert(member, now.time));
+        self.end_isolation();
+        self.swim.lost.renew(&self.cx, &id);
         let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
-        self.event(EventKind::NodeJoin, &id, cause, now);
-        self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
+        self.event(EventKind::NodeJoin, &id, cause);
+        self.swim.plan_dial(&mut self.cx, &id);
     }
 
     /// Applies a newer claim of a known member, such as a refutation, a restart or a leave.
-    fn apply_claim(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin, now: Now) {
+    fn apply_claim(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin) {
+        let now = self.cx.now;
         let id = body.node_id.clone();
-        let Some(before) = self.members.get(&id) else { return };
+        let Some(before) = self.cx.members.get(&id) else { return };
         let was = before.status;
         let old = before.body.clone();
         if let ClaimOrigin::Row(standing, age) = origin
@@ -323,13 +321,13 @@ impl Protocol {
         {
             // The member came back and went again without this node noticing.
             self.change_member(&id, |core| {
-                core.members.update(&id, now.time, |member| {
+                core.cx.members.update(&id, now.time, |member| {
                     member.set_claim(body, signed);
                     member.since = now.time - age;
                 });
             });
             if standing == RowStatus::Closed && was == NodeStatus::Dead {
-                self.note_left(&id, "a peer saw it leave", now);
+                self.note_left(&id, "a peer saw it leave");
             }
             return;
         }
@@ -339,10 +337,10 @@ impl Protocol {
         let status = if left { NodeStatus::Left } else { NodeStatus::Alive };
         let (kind, cause) = describe_change(was, &old, &body);
         if !left {
-            self.swim.lost.renew(&self.members, &id, now);
+            self.swim.lost.renew(&self.cx, &id);
         }
         self.change_member(&id, |core| {
-            core.members.update(&id, now.time, |member| {
+            core.cx.members.update(&id, now.time, |member| {
                 if member.status != status || restarted {
                     member.since = match origin {
                         ClaimOrigin::Row(_, age) if left => now.time - age,
@@ -367,40 +365,42 @@ impl Protocol {
         if was == NodeStatus::Suspect && !restarted && !left {
             self.swim.timeouts.false_alarms.note(&id, now.time);
         }
-        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, &id);
+        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &id);
         if restarted || moved {
-            self.retest_port(&id, now);
+            self.retest_port(&id);
         } else {
-            self.swim.ports.end(&mut self.io, &mut self.swim.prober, &id);
+            self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, &id);
         }
         // A ping sent before a refutation must not accuse the new incarnation. Each such accusation would solicit
         // further pings, and one slow member would cause ever more of both.
-        self.swim.prober.cancel_probes_of(&mut self.io, &id);
+        self.swim.prober.cancel_probes_of(&mut self.cx.io, &id);
         if let Some(kind) = kind {
-            self.event(kind, &id, cause, now);
+            self.event(kind, &id, cause);
         }
         if status == NodeStatus::Alive {
-            self.after_revival(&id, was, now);
-            self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
-            if self.swim.lost.contains_member(&self.members, &id) {
-                self.probe_now(&id, now); // the claim came from the zone, so a helper may reach it
+            self.after_revival(&id, was);
+            self.swim.plan_dial(&mut self.cx, &id);
+            if self.swim.lost.contains_member(&self.cx.members, &id) {
+                self.probe_now(&id); // the claim came from the zone, so a helper may reach it
             }
         } else {
-            self.swim.indirect.end(&mut self.members, &id);
-            self.swim.await_return(&mut self.io, &self.members, &id, now);
+            self.swim.indirect.end(&mut self.cx.members, &id);
+            self.swim.await_return(&mut self.cx, &id);
         }
     }
 }
 
 /// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse came from wrong
 /// clocks, and would outrank the member's claims for years.
-fn would_change(members: &Members, body: &ClaimBody, text: &[u8], origin: ClaimOrigin, now: Now) -> bool {
-    match (members.get(&body.node_id), members.forgotten(&body.node_id)) {
-        (Some(member), _) => member.is_superseded_by(body, text) || is_future(member.body.epoch, now.wall_ms),
+fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin) -> bool {
+    match (cx.members.get(&body.node_id), cx.members.forgotten(&body.node_id)) {
+        (Some(member), _) => {
+            member.is_superseded_by(body, text) || is_future(member.body.epoch, cx.now.wall_ms)
+        }
         // A forgotten member that connects is readmitted; a relayed claim must be newer.
         (None, Some(forgotten)) if origin != ClaimOrigin::Directly => {
             (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation)
-                || is_future(forgotten.epoch, now.wall_ms)
+                || is_future(forgotten.epoch, cx.now.wall_ms)
         }
         (None, _) => true,
     }

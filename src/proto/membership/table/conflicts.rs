@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{claims::ClaimCheck, members::rank, rate_limit::RateLimit};
-use crate::proto::{Io, Member, Members, Now, Protocol, Time};
+use crate::proto::{Context, Member, Now, Protocol, Time};
 use crate::wire::{ClaimBody, Conflict, Packet, SignedClaim, kind};
 use crate::{EventData, EventKind, NodeId};
 
@@ -20,44 +20,43 @@ impl Member {
     }
 }
 
-impl Members {
+impl Context {
     /// Reports that a member signed two things under one number: its key is shared, and can be revoked.
-    pub(in crate::proto) fn report_equivocation(&mut self, io: &mut Io, id: &NodeId, what: &str, now: Now) {
-        if self.get(id).is_some_and(|member| member.may_report_equivocation(now)) {
-            self.note(id, |member| member.notes_mut().doubled = Some(now.time));
-            io.counters.signed_twice += 1;
+    pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str) {
+        if self.members.get(id).is_some_and(|member| member.may_report_equivocation(self.now)) {
+            self.members.note(id, |member| member.notes_mut().doubled = Some(self.now.time));
+            self.io.counters.signed_twice += 1;
             let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
-            io.event_data(EventKind::NodeConflict, Some(id.clone()), data, now);
+            self.event_data(EventKind::NodeConflict, Some(id.clone()), data);
         }
     }
 
     /// Reports that another process acts in this node's name.
-    pub(in crate::proto) fn report_conflict(&mut self, io: &mut Io, reason: &str, now: Now) {
-        io.counters.conflicts += 1;
-        self.emit_conflict(io, &self.my_id().clone(), reason, now);
+    pub(in crate::proto) fn report_conflict(&mut self, reason: &str) {
+        self.io.counters.conflicts += 1;
+        self.emit_conflict(&self.members.my_id().clone(), reason);
     }
 
     /// Handles a peer's conflict report. It cannot be verified, so it only causes an event.
     pub(in crate::proto) fn on_conflict(
         &mut self,
-        io: &mut Io,
         limit: &mut RateLimit,
         sender: &NodeId,
         conflict: &Conflict,
-        now: Now,
     ) {
-        if limit.take(sender, now.time) {
+        if limit.take(sender, self.now.time) {
             let reason = format!("two live processes have this id (reported by {sender})");
-            self.emit_conflict(io, &conflict.node_id, &reason, now);
+            self.emit_conflict(&conflict.node_id, &reason);
         }
     }
 
     /// Emits a conflict event, rate-limited per member. Returns whether it did.
-    fn emit_conflict(&mut self, io: &mut Io, node: &NodeId, reason: &str, now: Now) -> bool {
-        let is_due = self.get(node).is_some_and(|member| may_report(member.notes().conflict, now));
+    fn emit_conflict(&mut self, node: &NodeId, reason: &str) -> bool {
+        let is_due =
+            self.members.get(node).is_some_and(|member| may_report(member.notes().conflict, self.now));
         if is_due {
-            self.note(node, |member| member.notes_mut().conflict = Some(now.time));
-            io.event_data(EventKind::NodeConflict, Some(node.clone()), EventData::Reason(reason.into()), now);
+            self.members.note(node, |member| member.notes_mut().conflict = Some(self.now.time));
+            self.event_data(EventKind::NodeConflict, Some(node.clone()), EventData::Reason(reason.into()));
         }
         is_due
     }
@@ -66,29 +65,30 @@ impl Members {
 impl Protocol {
     /// Handles a claim in this node's name: an echo, or one from another process. Peers would prefer a later claim even
     /// if its process is long gone, so this node raises its epoch above it.
-    pub(super) fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim, now: Now) {
-        let me = self.members.me();
+    pub(super) fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim) {
+        let now = self.cx.now;
+        let me = self.cx.members.me();
         let same_incarnation = me.is_doubled_by(body, &signed.body);
         if rank(body) < rank(&me.body) && !same_incarnation || signed.body == me.signed.body() {
             return;
         }
-        let Some(chain) = self.members.chain_for(signed) else {
+        let Some(chain) = self.cx.members.chain_for(signed) else {
             return; // cannot be verified
         };
         // Each costs a signature check, valid or not.
         if !self.swim.report_limit.take(sender, now.time) {
-            self.io.counters.claims_over_budget += 1;
+            self.cx.io.counters.claims_over_budget += 1;
             return;
         }
-        let mine = &self.members.me().body;
-        let check = ClaimCheck { body, signed, chain: &chain, cluster: &self.config.cluster };
+        let mine = &self.cx.members.me().body;
+        let check = ClaimCheck { body, signed, chain: &chain, cluster: &self.cx.config.cluster };
         if !check.names_chain() || !check.is_signed(&*self.crypto) {
-            self.unknown.count_refused_claim(&mut self.io, &*self.crypto, &check, now);
+            self.unknown.count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
             return;
         }
         if body.left && body.epoch == mine.epoch && !mine.left {
             // An earlier run had the same epoch and left, which is final for that epoch.
-            self.raise_epoch(body.epoch, now);
+            self.raise_epoch(body.epoch);
             return;
         }
         let what = if same_incarnation {
@@ -97,19 +97,19 @@ impl Protocol {
             "another process signs as this node, with a later epoch: a second process under its id, or its clock went back"
         };
         let reason = format!("{what} (reported by {sender}, address {})", body.address);
-        self.members.report_conflict(&mut self.io, &reason, now);
+        self.cx.report_conflict(&reason);
         if self.swim.epoch_guard.allow_for_claim(now.time) {
             // Also for equal epochs: only the epoch separates the dots of two processes.
-            self.raise_epoch(body.epoch, now);
+            self.raise_epoch(body.epoch);
         }
     }
 
     /// Reports that this node met two live processes with one id. Returns whether an event was emitted.
     pub(crate) fn meet_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
         self.enter(now);
-        let news = self.members.emit_conflict(&mut self.io, node, reason, now);
+        let news = self.cx.emit_conflict(node, reason);
         if news {
-            self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false, now);
+            self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false);
         }
         news
     }

@@ -41,47 +41,48 @@ impl Members {
 
 impl Protocol {
     /// Applies a `Forget` and returns whether the member was removed.
-    pub(in crate::proto) fn forget_member(&mut self, forget: &Forget, now: Now) -> bool {
+    pub(in crate::proto) fn forget_member(&mut self, forget: &Forget) -> bool {
         if forget.node_id == self.me {
             return false; // also while it leaves
         }
-        let Some(member) = self.members.get(&forget.node_id) else { return false };
+        let Some(member) = self.cx.members.get(&forget.node_id) else { return false };
         let known = (member.body.epoch, member.body.incarnation);
-        if !member.is_forgettable(self.swim.lost.contains_member(&self.members, &forget.node_id))
+        if !member.is_forgettable(self.swim.lost.contains_member(&self.cx.members, &forget.node_id))
             || known > (forget.epoch, forget.incarnation)
         {
             return false;
         }
         if member.is_live() {
             // Subscribers have counted it as live until now.
-            self.event(EventKind::NodeDead, &forget.node_id, "it was forgotten", now);
+            self.event(EventKind::NodeDead, &forget.node_id, "it was forgotten");
         }
-        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, &forget.node_id);
-        self.remove_member(&forget.node_id, now);
-        self.end_isolation(now);
+        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &forget.node_id);
+        self.remove_member(&forget.node_id);
+        self.end_isolation();
         true
     }
 
     /// Removes a member and remembers its last incarnation, so that old claims cannot bring it back.
-    pub(in crate::proto) fn remove_member(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn remove_member(&mut self, id: &NodeId) {
+        let now = self.cx.now;
         let mut removed = None;
-        self.change_member(id, |core| removed = core.members.remove(id, now.time));
+        self.change_member(id, |core| removed = core.cx.members.remove(id, now.time));
         if let Some(member) = removed {
-            self.members.remember_forgotten(&member.body, now.time);
-            self.io.timers.clear(&Timer::Dial(id.clone()));
-            self.io.timers.clear(&Timer::DialMissing(id.clone()));
-            self.swim.prober.cancel_probes_of(&mut self.io, id);
+            self.cx.members.remember_forgotten(&member.body, now.time);
+            self.cx.io.timers.clear(&Timer::Dial(id.clone()));
+            self.cx.io.timers.clear(&Timer::DialMissing(id.clone()));
+            self.swim.prober.cancel_probes_of(&mut self.cx.io, id);
             self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);
             self.swim.timeouts.false_alarms.forget(id);
             self.swim.dials.forget(&member);
             self.swim.indirect.forget(id);
-            self.swim.end_dial(&mut self.io, &self.members, &self.config, id, now);
-            self.on_member(id, MemberChange::Removed, now);
-            self.io.outputs.push_back(Output::Forgotten(id.clone()));
+            self.swim.end_dial(&mut self.cx, id);
+            self.on_member(id, MemberChange::Removed);
+            self.cx.io.outputs.push_back(Output::Forgotten(id.clone()));
             if member.linked {
                 // A new handshake readmits it.
-                self.io.outputs.push_back(Output::Close {
+                self.cx.io.outputs.push_back(Output::Close {
                     peer: id.clone(),
                     code: CloseCode::UNSPECIFIED,
                     reason: "this node has forgotten you",
@@ -91,17 +92,18 @@ impl Protocol {
     }
 
     pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
-        let known = self.members.get(node);
+        self.cx.now = now;
+        let known = self.cx.members.get(node);
         let Some(member) = known.filter(|m| {
-            *node != self.me && m.is_forgettable(self.swim.lost.contains_member(&self.members, node))
+            *node != self.me && m.is_forgettable(self.swim.lost.contains_member(&self.cx.members, node))
         }) else {
             let status = known.map_or("unknown", |member| member.status.as_str()).into();
             return Err(Error::NotForgettable { node_id: node.clone(), status });
         };
         let forget =
             Forget { node_id: node.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
-        self.forget_member(&forget, now);
-        self.spread(Packet::of(kind::FORGET, &forget), false, now);
+        self.forget_member(&forget);
+        self.spread(Packet::of(kind::FORGET, &forget), false);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::proto::membership::detection::round_trip::Rtt;
-use crate::proto::{Io, Member, Members, Now, ProtocolConfig, SyncState, Timer};
+use crate::proto::{Context, Member, Members, Now, SyncState, Timer};
 
 /// A node this young is not fully connected yet: 512 nodes that start together are synced after about that long. Clock
 /// skew only costs a few extra copies or dials.
@@ -23,30 +23,32 @@ pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
 }
 
 impl Members {
-    /// Whether this node has just started. In a large cluster that lasts until it is synced.
-    pub(in crate::proto) fn is_starting(&self, config: &ProtocolConfig, sync: &SyncState, now: Now) -> bool {
-        is_settling(self.me(), now) || !sync.is_synced() && !self.is_meshed(config)
-    }
-
-    /// Whether members have joined so recently that more are likely to follow.
-    pub(in crate::proto) fn is_growing(&self, now: Now) -> bool {
-        now.time.since(self.changed) < STABLE_FOR
-    }
-
-    /// Sets `Timer::Settled` for a member that has just started.
-    pub(in crate::proto) fn await_settling(&self, io: &mut Io, id: &NodeId, now: Now) {
-        if let Some(member) = self.get(id).filter(|member| is_settling(member, now)) {
-            let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(now.wall_ms);
-            io.timers.set(Timer::Settled(id.clone()), now.time + Duration::from_millis(rest));
-        }
-    }
-
     /// Starts the estimate of a round trip again from the shortest one, if that lowers it.
     pub(in crate::proto) fn forget_slow_start(&mut self, id: &NodeId) {
         let Some(rtt) = self.get(id).and_then(Member::rtt) else { return };
         let fresh = Rtt::sampled(None, rtt.least);
         if fresh.bound() < rtt.bound() {
             self.note(id, |member| member.notes_mut().rtt = Some(fresh));
+        }
+    }
+}
+
+impl Context {
+    /// Whether this node has just started. In a large cluster that lasts until it is synced.
+    pub(in crate::proto) fn is_starting(&self, sync: &SyncState) -> bool {
+        is_settling(self.members.me(), self.now) || !sync.is_synced() && !self.is_meshed()
+    }
+
+    /// Whether members have joined so recently that more are likely to follow.
+    pub(in crate::proto) fn is_growing(&self) -> bool {
+        self.now.time.since(self.members.changed) < STABLE_FOR
+    }
+
+    /// Sets `Timer::Settled` for a member that has just started.
+    pub(in crate::proto) fn await_settling(&mut self, id: &NodeId) {
+        if let Some(member) = self.members.get(id).filter(|member| is_settling(member, self.now)) {
+            let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(self.now.wall_ms);
+            self.io.timers.set(Timer::Settled(id.clone()), self.now.time + Duration::from_millis(rest));
         }
     }
 }

@@ -13,7 +13,9 @@ use super::rights::{self, RightsCache};
 use super::{LISTED_MAX, orders::hold_to_signed_end, review_soon, reviewed, size_of_order};
 use crate::proto::records::signatures::{RecordFault, read_proof};
 use crate::proto::role_rules::AUTHOR_TYPE;
-use crate::proto::{CoreCrypto, Members, Now, Protocol, Store, Time, store::Precedence, time::millis};
+use crate::proto::{
+    Context, CoreCrypto, Members, Now, Protocol, Store, Time, store::Precedence, time::millis,
+};
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
 use crate::{Error, NodeId, NodeStatus, ReviewedOrder, StateType};
 
@@ -141,11 +143,11 @@ impl Disputes {
     }
 
     /// Ends the disputes whose order nobody holds any more, or has been replaced here.
-    pub(super) fn close_settled(&mut self, store: &Store, members: &Members, now: Now) {
-        self.ballots.retain(|id, _| members.is_live(id));
+    pub(super) fn close_settled(&mut self, cx: &Context, store: &Store) {
+        self.ballots.retain(|id, _| cx.members.is_live(id));
         self.open.retain(|hash, Dispute { of, batch, .. }| {
             self.ballots.values().any(|ballot| ballot.held.contains(hash))
-                && store.precedence(of, batch, &batch.records[0], now) == Precedence::Wins
+                && store.precedence(of, batch, &batch.records[0], cx.now) == Precedence::Wins
         });
     }
 
@@ -218,13 +220,13 @@ impl Protocol {
         refused: RefusedOrders,
         asked: Time,
         is_synced: bool,
-        now: Now,
     ) {
-        let Some(member) = self.members.get(peer) else { return };
+        let now = self.cx.now;
+        let Some(member) = self.cx.members.get(peer) else { return };
         let mut skipped: BTreeSet<_> = self.store.types().into_iter().collect();
         skipped.retain(|of| {
-            self.config.roles.guards(of.as_str())
-                && (member.notes().disabled.contains(of) || !self.members.signs_alike(&self.config, of, peer))
+            self.cx.config.roles.guards(of.as_str())
+                && (member.notes().disabled.contains(of) || !self.cx.signs_alike(of, peer))
         });
         let is_whole = refused.len < OFFER_LEN_MAX;
         let mut ballot = Ballot { asked, held: BTreeSet::new(), is_whole, is_synced, skipped };
@@ -245,13 +247,13 @@ impl Protocol {
                 let rights = self.guard.rights.of_signer(
                     &*self.crypto,
                     &self.signatures.chains,
-                    &self.members,
+                    &self.cx.members,
                     &signer,
                 );
                 let is_revoked =
                     rights::judge(rights, of.as_str(), record.timestamp_ms) == Err(RecordFault::Revoked);
                 is_genuine = is_revoked
-                    && self.verify_proof(peer, &batch, &mut record, &proof, true, now).is_ok()
+                    && self.verify_proof(peer, &batch, &mut record, &proof, true).is_ok()
                     && hold_to_signed_end(&mut record, &proof, now).is_ok();
             }
             if is_genuine || known.is_none() {
@@ -265,24 +267,24 @@ impl Protocol {
         }
         self.guard.disputes.ballots.insert(peer.clone(), ballot);
         if !self.guard.disputes.open.is_empty() || self.guard.orphans.awaits_answers() {
-            review_soon(&mut self.io, now);
+            review_soon(&mut self.cx);
         }
     }
 
     /// Adopts the disputed orders that a peer holds, whatever the vote. Returns their number.
     pub(crate) fn adopt_from(&mut self, peer: &NodeId, now: Now) -> Result<usize, Error> {
         self.enter(now);
-        if !self.config.roles.guarded().any(|name| self.guard.has_grant(name, now)) {
+        if !self.cx.config.roles.guarded().any(|name| self.guard.has_grant(name, now)) {
             self.check_grant(&StateType::shared("backend"), now)?;
         }
         let Some(ballot) = self.guard.disputes.ballots.get(peer) else {
-            self.sync_early(peer, now);
+            self.sync_early(peer);
             return Err(Error::NotCompared { node_id: peer.clone() });
         };
         let mut adopted = 0;
         for hash in ballot.held.clone() {
             if let Some((batch, holders)) = self.guard.disputes.take(&hash, now) {
-                adopted += self.adopt_orders(&batch, &holders, now);
+                adopted += self.adopt_orders(&batch, &holders);
             }
         }
         Ok(adopted)

@@ -18,7 +18,7 @@ use std::{collections::BTreeSet, time::Duration};
 use self::{disputes::Disputes, orphans::Orphans, rights::RightsCache, status::PublishedSetting};
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::role_rules::{FORGET_TYPE, permits};
-use crate::proto::{Io, Now, Protocol, Store, Timer};
+use crate::proto::{Context, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
 use crate::{Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value};
@@ -51,12 +51,12 @@ impl Protocol {
     /// Refuses a local write that peers would refuse for want of a grant.
     #[inline]
     pub(crate) fn check_grant(&self, of: &StateType, now: Now) -> Result<(), Error> {
-        let roles = &self.config.roles;
+        let roles = &self.cx.config.roles;
         if !roles.enforces(of.as_str()) || self.guard.has_grant(of.as_str(), now) {
             return Ok(());
         }
-        let operators = self.members.others().filter(|(_, member)| {
-            let rights = || self.guard.rights.of_member(&*self.crypto, &self.members, member);
+        let operators = self.cx.members.others().filter(|(_, member)| {
+            let rights = || self.guard.rights.of_member(&*self.crypto, &self.cx.members, member);
             member.is_live() && rights::judge(rights().as_ref(), of.as_str(), now.wall_ms).is_ok()
         });
         Err(Error::Forbidden {
@@ -71,18 +71,18 @@ impl Protocol {
     pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         let of = StateType::shared(FORGET_TYPE);
         self.check_grant(&of, now)?;
-        let life = self.members.get(node).map(|member| (member.body.epoch, member.body.incarnation));
+        let life = self.cx.members.get(node).map(|member| (member.body.epoch, member.body.incarnation));
         self.forget(node, now)?;
-        if self.config.roles.is_on() {
-            let options = Options { ttl: Some(self.config.dead_node_reclaim), urgent: true };
+        if self.cx.config.roles.is_on() {
+            let options = Options { ttl: Some(self.cx.config.dead_node_reclaim), urgent: true };
             self.broadcast(&of, node.as_str(), Value::encode(&life)?, options, now)?;
         }
         Ok(())
     }
 
     /// Judges all signers again, because the certificate, the roots or a revocation list may have changed.
-    pub(in crate::proto) fn on_trust_changed(&mut self, now: Now) {
-        if !self.config.roles.is_on() {
+    pub(in crate::proto) fn on_trust_changed(&mut self) {
+        if !self.cx.config.roles.is_on() {
             return;
         }
         let chain = self.crypto.chain();
@@ -90,39 +90,39 @@ impl Protocol {
         // Orders keep their signatures after a renewal, so peers go on needing this chain.
         self.signatures.chains.keep(
             &self.store,
-            &self.members,
+            &self.cx.members,
             &(self.me.clone(), chain_hash(&chain)),
             chain,
         );
         self.guard.rights = RightsCache::default();
         self.guard.orphans.invalidate();
-        self.io.timers.set_by(Timer::Review, now.time);
+        self.cx.io.timers.set_by(Timer::Review, self.cx.now.time);
     }
 
     /// Finds the orphans, and settles those that this node may.
-    pub(in crate::proto) fn review_orders(&mut self, now: Now) {
+    pub(in crate::proto) fn review_orders(&mut self) {
         if self.swim.leave.has_begun() {
             return;
         }
-        self.io.timers.set(Timer::Review, now.time + REVIEW_EVERY);
-        self.guard.rights.learn_members(&*self.crypto, &self.members);
-        self.find_orphans(now);
-        self.settle_orphans(now);
-        if self.config.roles.is_enforcing() {
+        self.cx.io.timers.set(Timer::Review, self.cx.now.time + REVIEW_EVERY);
+        self.guard.rights.learn_members(&*self.crypto, &self.cx.members);
+        self.find_orphans();
+        self.settle_orphans();
+        if self.cx.config.roles.is_enforcing() {
             for forget in orders_to_forget(&self.store) {
-                self.forget_member(&forget, now);
+                self.forget_member(&forget);
             }
         }
-        if let Some((of, key, value, options)) = self.guard.setting_to_publish(&self.config, now)
-            && self.broadcast(&of, key, value, options, now).is_err()
+        if let Some((of, key, value, options)) = self.guard.setting_to_publish(&self.cx)
+            && self.broadcast(&of, key, value, options, self.cx.now).is_err()
         {
             self.guard.setting = PublishedSetting::default(); // the next review tries again
         }
     }
 }
 
-pub(in crate::proto) fn review_soon(io: &mut Io, now: Now) {
-    io.timers.set_by(Timer::Review, now.time + REVIEW_SOON);
+pub(in crate::proto) fn review_soon(cx: &mut Context) {
+    cx.io.timers.set_by(Timer::Review, cx.now.time + REVIEW_SOON);
 }
 
 fn orders_to_forget(store: &Store) -> Vec<Forget> {

@@ -15,11 +15,10 @@ impl Protocol {
         batch: &RecordBatch,
         record: &mut WireRecord,
         way: RecordPath,
-        now: Now,
     ) -> Result<(), RecordFault> {
         let dot = (&batch.source, batch.epoch, record.seq);
-        let is_enforcing = self.config.roles.is_enforcing();
-        let precedence = self.store.precedence(of, batch, record, now);
+        let is_enforcing = self.cx.config.roles.is_enforcing();
+        let precedence = self.store.precedence(of, batch, record, self.cx.now);
         // A node with roles off passes records on without their proofs.
         let mends_proof = precedence == Precedence::OtherProof && self.guard.orphans.contains(of, dot);
         let is_new = if is_enforcing || way == RecordPath::Resent {
@@ -33,15 +32,15 @@ impl Protocol {
         let proof = read_proof(record)?;
         let signer = (batch.source.clone(), proof.chain_hash);
         let rights =
-            self.guard.rights.of_signer(&*self.crypto, &self.signatures.chains, &self.members, &signer);
+            self.guard.rights.of_signer(&*self.crypto, &self.signatures.chains, &self.cx.members, &signer);
         let verdict = rights::judge(rights, of.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
             verdict?; // before the signature, since a peer offers its orphans in every exchange
         }
-        self.verify_proof(from, batch, record, &proof, !is_new && !mends_proof, now)?;
+        self.verify_proof(from, batch, record, &proof, !is_new && !mends_proof)?;
         verdict?;
         if is_enforcing {
-            hold_to_signed_end(record, &proof, now)?;
+            hold_to_signed_end(record, &proof, self.cx.now)?;
         }
         if mends_proof {
             self.store.set_proof(of, &record.key, dot, &record.proof);

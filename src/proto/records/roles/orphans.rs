@@ -98,10 +98,10 @@ impl OrderGuard {
 
 impl Protocol {
     /// Searches the guarded types that have changed.
-    pub(in crate::proto) fn find_orphans(&mut self, now: Now) {
+    pub(in crate::proto) fn find_orphans(&mut self) {
         let Self { guard, store, crypto, signatures, me, .. } = self;
-        let members = &self.members;
-        let roles = &self.config.roles;
+        let members = &self.cx.members;
+        let roles = &self.cx.config.roles;
         let OrderGuard { own, rights, orphans, .. } = guard;
         let types = store.types();
         orphans.dots.retain(|of, _| types.contains(of));
@@ -128,30 +128,32 @@ impl Protocol {
                 orphans.dots.insert(of, dots);
             }
         }
-        let has_work = guard.orphans.entries().any(|(of, entry, _)| guard.may_adopt(of, entry.0 == *me, now));
-        guard.orphans.since = has_work.then(|| guard.orphans.since.unwrap_or(now.time));
+        let has_work =
+            guard.orphans.entries().any(|(of, entry, _)| guard.may_adopt(of, entry.0 == *me, self.cx.now));
+        guard.orphans.since = has_work.then(|| guard.orphans.since.unwrap_or(self.cx.now.time));
     }
 
     /// Adopts and overrules as far as the votes allow, and asks for the missing ones.
-    pub(super) fn settle_orphans(&mut self, now: Now) {
-        let is_enforcing = self.config.roles.is_enforcing();
+    pub(super) fn settle_orphans(&mut self) {
+        let now = self.cx.now;
+        let is_enforcing = self.cx.config.roles.is_enforcing();
         // Nobody else can write a per-node order again, so all nodes drop it.
         let mut dropped = Vec::new();
         for (of, entry, dots) in self.guard.orphans.entries() {
             if is_enforcing && of.is_per_node() && !self.guard.may_adopt(of, entry.0 == self.me, now) {
-                dropped.extend(drop_orphans(&mut self.io, &mut self.store, of, entry, dots));
+                dropped.extend(drop_orphans(&mut self.cx.io, &mut self.store, of, entry, dots));
             }
         }
         self.emit_deleted(dropped);
 
-        self.guard.disputes.close_settled(&self.store, &self.members, now);
+        self.guard.disputes.close_settled(&self.cx, &self.store);
         let own_since = self.guard.orphans.since;
         let Some(since) = own_since.max(self.guard.disputes.latest()) else { return };
-        let voters = voters(&self.guard.rights, &*self.crypto, &self.members);
+        let voters = voters(&self.guard.rights, &*self.crypto, &self.cx.members);
         for (batch, holders) in self.guard.disputes.take_decided(DisputeVerdict::Adopt, &voters, now) {
-            self.adopt_orders(&batch, &holders, now);
+            self.adopt_orders(&batch, &holders);
         }
-        let unanswered = |since| self.guard.disputes.unanswered(&self.members, &voters, since);
+        let unanswered = |since| self.guard.disputes.unanswered(&self.cx.members, &voters, since);
         let to_ask = if is_enforcing { unanswered(since) } else { Vec::new() };
         if let Some(since) = own_since {
             // The adoption of an outdated orphan could beat its successor, whose version may be only one above.
@@ -161,29 +163,25 @@ impl Protocol {
             let has_room = self.store.unspread_bytes() + self.signatures.queue.bytes() < ADOPTED_AT_ONCE;
             if has_asked && is_informed && has_room && self.sync_state.purges.is_empty() {
                 for batch in self.guard.next_orphans(&self.store, &self.me, now) {
-                    self.adopt_orders(&batch, &BTreeSet::new(), now);
+                    self.adopt_orders(&batch, &BTreeSet::new());
                 }
             }
         } else {
             // Only now, since a holder would refuse an orphan as the replacement.
             for (batch, holders) in self.guard.disputes.take_decided(DisputeVerdict::Overrule, &voters, now) {
                 for holder in &holders {
-                    self.io.send(&self.members, holder, overruling(&self.store, &batch, now));
+                    self.cx.send(holder, overruling(&self.store, &batch, now));
                 }
             }
         }
-        for peer in self.io.rng.choose_multiple(to_ask, limits::EXCHANGES_MAX) {
-            self.sync_early(&peer, now);
+        for peer in self.cx.io.rng.choose_multiple(to_ask, limits::EXCHANGES_MAX) {
+            self.sync_early(&peer);
         }
     }
 
     /// Writes orders again in this node's name. `holders` is empty if they are stored here. Returns their number.
-    pub(super) fn adopt_orders(
-        &mut self,
-        batch: &RecordBatch,
-        holders: &BTreeSet<NodeId>,
-        now: Now,
-    ) -> usize {
+    pub(super) fn adopt_orders(&mut self, batch: &RecordBatch, holders: &BTreeSet<NodeId>) -> usize {
+        let now = self.cx.now;
         let of = StateType::from(&batch.state_type);
         let mut effects = Vec::new();
         let mut adopted = 0;
@@ -193,38 +191,39 @@ impl Protocol {
             }
             self.store.write_again(&of, record, now, &mut effects);
             adopted += 1;
-            self.io.counters.orders_adopted += 1;
+            self.cx.io.counters.orders_adopted += 1;
             // Thousands of old deletions and notes of authors would push the orders in force off the list.
             let is_old = record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
             if !is_old && of.as_str() != AUTHOR_TYPE {
-                self.guard.orphans.note_adopted(&mut self.io, reviewed(batch, record, holders.clone()));
+                self.guard.orphans.note_adopted(&mut self.cx.io, reviewed(batch, record, holders.clone()));
             }
         }
-        self.note_own_write(&of, now);
+        self.note_own_write(&of);
         self.perform_effects(effects);
-        self.flush_soon(now);
-        review_soon(&mut self.io, now);
+        self.flush_soon();
+        review_soon(&mut self.cx);
         adopted
     }
 
     /// Drops orphans that most members lack, at the request of a peer with the grant. An order that counts is never dropped.
-    pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots, now: Now) {
+    pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
         let Some((of, dots)) = self.store.kept_dots(overruled) else { return };
-        if !self.config.roles.enforces(of.as_str()) {
+        if !self.cx.config.roles.enforces(of.as_str()) {
             return;
         }
-        let Some(peer) = self.members.get(from) else { return };
-        let rights = self.guard.rights.of_member(&*self.crypto, &self.members, peer);
-        if rights::judge(rights.as_ref(), of.as_str(), now.wall_ms).is_err() {
-            self.io.counters.bygone_refused += 1;
+        let Some(peer) = self.cx.members.get(from) else { return };
+        let rights = self.guard.rights.of_member(&*self.crypto, &self.cx.members, peer);
+        if rights::judge(rights.as_ref(), of.as_str(), self.cx.now.wall_ms).is_err() {
+            self.cx.io.counters.bygone_refused += 1;
             return;
         }
         let entry = (overruled.source.clone(), overruled.epoch);
         let Some(orphans) = self.guard.orphans.of_type(&of).and_then(|orphans| orphans.get(&entry)) else {
             return;
         };
-        let dropped = drop_orphans(&mut self.io, &mut self.store, &of, &entry, &dots.intersection(orphans));
-        self.sync_state.note_change(now.time);
+        let dropped =
+            drop_orphans(&mut self.cx.io, &mut self.store, &of, &entry, &dots.intersection(orphans));
+        self.sync_state.note_change(self.cx.now.time);
         self.emit_deleted(dropped);
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::OrderGuard;
 use crate::proto::role_rules::SETTING_TYPE;
-use crate::proto::{Member, Now, Protocol, ProtocolConfig, Store, Time, store::signer_of};
+use crate::proto::{Context, Member, Now, Protocol, ProtocolConfig, Store, Time, store::signer_of};
 use crate::wire::RecordBatch;
 use crate::{MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value};
 
@@ -38,16 +38,15 @@ impl OrderGuard {
     /// Takes the record to write, if it has changed or is due.
     pub(super) fn setting_to_publish(
         &mut self,
-        config: &ProtocolConfig,
-        now: Now,
+        cx: &Context,
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
-        let lasts = config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
-        if self.setting.0.is_some_and(|(before, at)| before == orphans && now.time.since(at) < lasts / 3) {
+        let lasts = cx.config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
+        if self.setting.0.is_some_and(|(before, at)| before == orphans && cx.now.time.since(at) < lasts / 3) {
             return None;
         }
-        self.setting.0 = Some((orphans, now.time));
-        let value = Value::encode(&self.own_setting(config)).ok()?;
+        self.setting.0 = Some((orphans, cx.now.time));
+        let value = Value::encode(&self.own_setting(&cx.config)).ok()?;
         Some((StateType::per_node(SETTING_TYPE), KEY, value, Options { ttl: Some(lasts), urgent: false }))
     }
 }
@@ -61,10 +60,11 @@ fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
 impl Protocol {
     /// Searches for orphans first, so that an order of the last second is not overlooked.
     pub(crate) fn survey_roles(&mut self, now: Now) -> RolesStatus {
-        self.find_orphans(now);
+        self.cx.now = now;
+        self.find_orphans();
         let Self { guard, store, .. } = &*self;
-        let members = &self.members;
-        let config = &self.config;
+        let members = &self.cx.members;
+        let config = &self.cx.config;
         let mut status = RolesStatus {
             roles: config.roles.mode,
             adopted: guard.orphans.adopted(),
@@ -95,10 +95,11 @@ impl Protocol {
     #[cfg_attr(not(feature = "control"), allow(dead_code, reason = "only the control socket logs orders"))]
     pub(crate) fn certificate_of(&self, of: &StateType, key: &str, now: Now) -> Option<(NodeId, String)> {
         let RecordBatch { source, epoch, records, .. } = self.store.batch_under(of, key, &self.me, now)?;
-        let is_unsent =
-            source == self.me && epoch == self.members.me().body.epoch && self.config.signs(of.as_str());
+        let is_unsent = source == self.me
+            && epoch == self.cx.members.me().body.epoch
+            && self.cx.config.signs(of.as_str());
         let chain = match signer_of(&records[0].proof) {
-            Some(hash) => self.signatures.chains.get(&self.members, &(source.clone(), hash))?,
+            Some(hash) => self.signatures.chains.get(&self.cx.members, &(source.clone(), hash))?,
             None if is_unsent => self.crypto.chain(),
             None => return None,
         };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use crate::proto::{Member, Members, Now, Protocol, ProtocolConfig};
+use crate::proto::{Context, Member, Protocol};
 use crate::wire::Digests;
 use crate::{NodeId, StateType};
 
@@ -12,33 +12,28 @@ const SETTLED: Duration = Duration::from_secs(1);
 
 impl Protocol {
     /// The digests for a ping or ack, over the types that both nodes replicate.
-    pub(in crate::proto) fn digests(&self, peer: &NodeId, now: Now) -> Digests {
+    pub(in crate::proto) fn digests(&self, peer: &NodeId) -> Digests {
         let mut except = BTreeSet::new();
-        if let Some(theirs) = self.members.get(peer).map(Member::notes) {
+        if let Some(theirs) = self.cx.members.get(peer).map(Member::notes) {
             except.extend(theirs.disabled.iter().cloned());
-            if theirs.signed_types != self.config.signed {
+            if theirs.signed_types != self.cx.config.signed {
                 let types = self.store.types().into_iter();
-                except.extend(types.filter(|of| !self.members.signs_alike(&self.config, of, peer)));
+                except.extend(types.filter(|of| !self.cx.signs_alike(of, peer)));
             }
         }
-        let members_settled = now.time.since(self.members.changed) >= SETTLED;
+        let members_settled = self.cx.now.time.since(self.cx.members.changed) >= SETTLED;
         Digests {
             state: self.store.digest_all(&except),
-            members: if members_settled { self.members.hash() } else { 0 },
-            settled: now.time.since(self.sync_state.changed()) >= SETTLED,
+            members: if members_settled { self.cx.members.hash() } else { 0 },
+            settled: self.cx.now.time.since(self.sync_state.changed()) >= SETTLED,
         }
     }
 }
 
-impl Members {
+impl Context {
     /// Whether this node and a peer agree on signing a type. Only then do they compare its records.
-    pub(in crate::proto) fn signs_alike(
-        &self,
-        config: &ProtocolConfig,
-        of: &StateType,
-        peer: &NodeId,
-    ) -> bool {
-        let theirs = self.get(peer).is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
-        config.signed.covers(of.as_str()) == theirs
+    pub(in crate::proto) fn signs_alike(&self, of: &StateType, peer: &NodeId) -> bool {
+        let theirs = self.members.get(peer).is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
+        self.config.signed.covers(of.as_str()) == theirs
     }
 }

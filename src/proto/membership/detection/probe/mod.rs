@@ -10,7 +10,7 @@ pub(in crate::proto::membership) mod turns;
 use std::{collections::BTreeMap, time::Duration};
 
 use super::zones::RemoteTurn;
-use crate::proto::{Io, Members, Now, Output, Protocol, Time, Timer};
+use crate::proto::{Context, Io, Output, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
 use crate::{NodeId, ProbeOutcome};
 
@@ -127,60 +127,55 @@ impl Probe {
     }
 
     /// Counts the outcome, and reports it to the member table and the host.
-    fn report(&self, io: &mut Io, members: &mut Members, outcome: ProbeOutcome, now: Now) {
+    fn report(&self, cx: &mut Context, outcome: ProbeOutcome) {
         match outcome {
             ProbeOutcome::Answered => {}
-            ProbeOutcome::Reached => io.counters.probes_saved += 1,
-            ProbeOutcome::Void => io.counters.probes_void += 1,
-            ProbeOutcome::Failed => io.counters.probes_failed += 1,
+            ProbeOutcome::Reached => cx.io.counters.probes_saved += 1,
+            ProbeOutcome::Void => cx.io.counters.probes_void += 1,
+            ProbeOutcome::Failed => cx.io.counters.probes_failed += 1,
         }
-        members.note(&self.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
+        cx.members.note(&self.target, |member| member.notes_mut().probed = Some((outcome, cx.now.wall_ms)));
         let peer = self.target.clone();
-        let took = now.time.since(self.since);
-        io.outputs.push_back(Output::Probed { peer, probe: self.seq, took, outcome });
+        let took = cx.now.time.since(self.since);
+        cx.io.outputs.push_back(Output::Probed { peer, probe: self.seq, took, outcome });
     }
 }
 
 impl Protocol {
-    pub(in crate::proto) fn begin_period(&mut self, now: Now) {
-        self.swim.turns.plan_next_period(
-            &mut self.io,
-            &mut self.members,
-            &self.config,
-            &self.swim.timeouts,
-            now,
-        );
-        self.correct_epoch_if_alone(now);
-        self.raise_deferred_epoch(now);
-        let local = self.swim.turns.target(&mut self.members, &self.config, now);
-        let period = turns::period(&self.config, now);
-        let remote = match RemoteTurn::of(&mut self.members, period) {
-            Some(turn) if self.members.is_meshed(&self.config) => turn.target_in_mesh(&mut self.members),
-            Some(turn) => turn.target_among(self.members.remote_partners(&self.config)),
+    pub(in crate::proto) fn begin_period(&mut self) {
+        self.swim.turns.plan_next_period(&mut self.cx, &self.swim.timeouts);
+        self.correct_epoch_if_alone();
+        self.raise_deferred_epoch();
+        let local = self.swim.turns.target(&mut self.cx);
+        let period = turns::period(&self.cx);
+        let remote = match RemoteTurn::of(&mut self.cx.members, period) {
+            Some(turn) if self.cx.is_meshed() => turn.target_in_mesh(&mut self.cx.members),
+            Some(turn) => turn.target_among(self.cx.remote_partners()),
             None => None,
         };
         for target in [local, remote].into_iter().flatten() {
-            if !self.swim.is_awaited(&self.io, &self.members, &self.config, &self.sync_state, &target, now) {
-                self.begin_probe(&target, now);
+            if !self.swim.is_awaited(&self.cx, &self.sync_state, &target) {
+                self.begin_probe(&target);
             }
         }
     }
 
     /// Probes a member at once, unless it is being probed.
-    pub(in crate::proto) fn probe_now(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn probe_now(&mut self, id: &NodeId) {
         if !self.swim.prober.is_probing(id)
             && !self.swim.leave.has_begun()
             && *id != self.me
-            && self.members.is_live(id)
+            && self.cx.members.is_live(id)
         {
-            self.begin_probe(id, now);
+            self.begin_probe(id);
         }
     }
 
-    pub(super) fn begin_probe(&mut self, target: &NodeId, now: Now) -> u64 {
-        self.io.counters.probes += 1;
-        let (direct, whole) = self.swim.timeouts.for_probe(&self.members, &self.config, target);
-        let seq = self.ping(target, PingPurpose::Probe, None, now);
+    pub(super) fn begin_probe(&mut self, target: &NodeId) -> u64 {
+        let now = self.cx.now;
+        self.cx.io.counters.probes += 1;
+        let (direct, whole) = self.swim.timeouts.for_probe(&self.cx, target);
+        let seq = self.ping(target, PingPurpose::Probe, None);
         let probe = Probe {
             seq,
             target: target.clone(),
@@ -189,83 +184,83 @@ impl Protocol {
             further: Vec::new(),
         };
         self.swim.prober.probes.insert(seq, probe);
-        self.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
-        self.io.timers.set(Timer::ProbeEnd(seq), now.time + whole);
+        self.cx.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
+        self.cx.io.timers.set(Timer::ProbeEnd(seq), now.time + whole);
         seq
     }
 
     /// Ends a probe that got no ack, directly or indirectly.
-    pub(in crate::proto) fn end_probe(&mut self, seq: u64, now: Now) {
-        if self.extend_probe(seq, now) {
+    pub(in crate::proto) fn end_probe(&mut self, seq: u64) {
+        if self.extend_probe(seq) {
             return;
         }
-        let Some(probe) = self.swim.prober.take(&mut self.io, seq) else { return };
+        let Some(probe) = self.swim.prober.take(&mut self.cx.io, seq) else { return };
         let target = &probe.target;
         if self.swim.ports.awaits_pings(target, seq) {
             // All members run this probe at once, so an accusation from each would flood the cluster.
-            probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
-            self.on_port_pings_failed(target, &probe.helpers, now);
+            probe.report(&mut self.cx, ProbeOutcome::Failed);
+            self.on_port_pings_failed(target, &probe.helpers);
             return;
         }
-        if self.members.get(target).is_none_or(|member| member.heard <= Some(probe.since)) {
-            self.io.redial(&self.members, target); // if it was heard, only the ack was lost
-            self.swim.await_return(&mut self.io, &self.members, target, now);
+        if self.cx.members.get(target).is_none_or(|member| member.heard <= Some(probe.since)) {
+            self.cx.redial(target); // if it was heard, only the ack was lost
+            self.swim.await_return(&mut self.cx, target);
         }
         let heard_nobody = !probe.helpers.is_empty() && self.swim.isolation.heard() <= probe.since;
         if heard_nobody {
-            let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.members, &self.config, now)
-            else {
+            let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
                 // The fault is probably local.
-                probe.report(&mut self.io, &mut self.members, ProbeOutcome::Void, now);
+                probe.report(&mut self.cx, ProbeOutcome::Void);
                 self.swim.timeouts.awareness.degrade(1);
                 return;
             };
             if !self.is_isolated() {
-                self.set_isolated(Some(cut_off), now);
+                self.set_isolated(Some(cut_off));
             }
         }
-        probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
-        self.swim.indirect.end(&mut self.members, target);
-        let excused = self.swim.lost.excused_until(&self.members, &self.config, target);
-        if excused.is_some_and(|until| now.time < until) {
-            self.suspect_for_zone(target, now);
+        probe.report(&mut self.cx, ProbeOutcome::Failed);
+        self.swim.indirect.end(&mut self.cx.members, target);
+        let excused = self.swim.lost.excused_until(&self.cx, target);
+        if excused.is_some_and(|until| self.cx.now.time < until) {
+            self.suspect_for_zone(target);
             return;
         }
         let signs = if probe.helpers.is_empty() { 1 } else { probe.missed_nacks() };
         self.swim.timeouts.awareness.degrade(u32::try_from(signs).unwrap_or(1));
         let cause = format!("no answer to a ping and {} indirect pings", probe.helpers.len());
-        self.accuse(target, &cause, now);
+        self.accuse(target, &cause);
     }
 
     /// Repeats the ping of a probe that is too young to accuse. Returns whether it did.
-    fn extend_probe(&mut self, seq: u64, now: Now) -> bool {
+    fn extend_probe(&mut self, seq: u64) -> bool {
         let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
         // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
         let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len()
-            || self.sync_state.has_slow_transfer(self.io.entered);
-        let wait =
-            self.swim.timeouts.before_accusation(&self.members, &self.config, may_be_queued, self.io.entered);
+            || self.sync_state.has_slow_transfer(self.cx.io.entered);
+        let wait = self.swim.timeouts.before_accusation(&self.cx, may_be_queued);
         let until = probe.since + wait;
-        if until <= now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
+        if until <= self.cx.now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
             return false;
         }
         if let Some(ping) = self.swim.prober.pings.get_mut(&seq) {
             ping.is_timed = false;
         }
-        let digests = self.digests(&probe.target, now);
-        self.io.send_part(&self.members, &probe.target, kind::PING, &Ping { seq, digests });
-        self.io.timers.set(Timer::ProbeEnd(seq), until.min(now.time + self.config.ping_timeout));
+        let digests = self.digests(&probe.target);
+        self.cx.send_part(&probe.target, kind::PING, &Ping { seq, digests });
+        let next = until.min(self.cx.now.time + self.cx.config.ping_timeout);
+        self.cx.io.timers.set(Timer::ProbeEnd(seq), next);
         true
     }
 
     /// Discards the probes and checks that ran while this process was paused, and extends suspicions by the pause.
-    pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration, now: Now) {
+    pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration) {
+        let now = self.cx.now;
         let swim = &mut self.swim;
-        self.io.counters.late_wakeups += 1;
+        self.cx.io.counters.late_wakeups += 1;
         swim.timeouts.note_late_wakeup(late, now.time);
         swim.isolation.note_heard(swim.isolation.heard().max(now.time));
-        swim.prober.cancel_probes(&mut self.io, |_| true);
-        swim.checks.postpone(&mut self.io, &mut swim.prober, now.time + self.config.ping_interval);
-        self.io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
+        swim.prober.cancel_probes(&mut self.cx.io, |_| true);
+        swim.checks.postpone(&mut self.cx.io, &mut swim.prober, now.time + self.cx.config.ping_interval);
+        self.cx.io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
     }
 }

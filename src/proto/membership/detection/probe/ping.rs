@@ -1,7 +1,7 @@
 //! Sends pings and takes their acks. Some pings serve to confirm a peer's suspicion.
 
 use super::{PingPurpose, Pinged};
-use crate::proto::{Now, Protocol, Timer, membership::detection::zones};
+use crate::proto::{Protocol, Timer, membership::detection::zones};
 use crate::wire::{Accusation, Ack, Packet, Ping, Reached, Solicit, kind};
 use crate::{NodeId, NodeStatus, ProbeOutcome};
 
@@ -11,72 +11,72 @@ impl Protocol {
         to: &NodeId,
         why: PingPurpose,
         buddy: Option<&Accusation>,
-        now: Now,
     ) -> u64 {
         self.swim.prober.last_ping += 1;
         let seq = self.swim.prober.last_ping;
-        let Some(member) = self.members.get(to) else { return seq };
+        let Some(member) = self.cx.members.get(to) else { return seq };
         let linked = member.linked;
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
         let may_refute = !matches!(why, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && may_refute;
-        let own = if is_buddy { self.members.accusation(to, false) } else { None };
+        let own = if is_buddy { self.cx.members.accusation(to, false) } else { None };
         let mut packet = Packet::new();
-        packet.push(kind::PING, &Ping { seq, digests: self.digests(to, now) });
+        packet.push(kind::PING, &Ping { seq, digests: self.digests(to) });
         // The suspicion goes before other updates (Lifeguard's buddy system).
         if let Some(accusation) = buddy.or(own.as_ref()) {
             packet.push(kind::ACCUSATION, accusation);
         }
         self.swim.piggyback.add_to(&mut packet, to);
         if !linked {
-            self.io.dial(&self.members, to);
+            self.cx.dial(to);
         }
-        self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, is_timed: linked, why });
-        self.io.send(&self.members, to, packet);
+        let pinged = Pinged { to: to.clone(), sent: self.cx.now.time, is_timed: linked, why };
+        self.swim.prober.pings.insert(seq, pinged);
+        self.cx.send(to, packet);
         seq
     }
 
     /// Pings a member without accusing it if the ack is missing.
-    pub(in crate::proto) fn ask_sign_of_life(&mut self, id: &NodeId, now: Now) {
-        self.ping(id, PingPurpose::Sign, None, now);
+    pub(in crate::proto) fn ask_sign_of_life(&mut self, id: &NodeId) {
+        self.ping(id, PingPurpose::Sign, None);
     }
 
-    pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping, now: Now) {
+    pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping) {
         let mut packet = Packet::new();
-        packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from, now) });
+        packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from) });
         self.swim.piggyback.add_to(&mut packet, from);
-        self.io.send(&self.members, from, packet);
-        self.on_digests(from, &ping.digests, now);
+        self.cx.send(from, packet);
+        self.on_digests(from, &ping.digests);
     }
 
-    pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack, now: Now) {
-        self.on_digests(from, &ack.digests, now);
+    pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack) {
+        self.on_digests(from, &ack.digests);
         if self.swim.prober.pings.get(&ack.seq).is_none_or(|ping| ping.to != *from) {
-            self.io.counters.answers_ignored += 1; // late, duplicate or forged
+            self.cx.io.counters.answers_ignored += 1; // late, duplicate or forged
             return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
-        self.members.note(from, |member| member.missed = false);
-        self.swim.indirect.end(&mut self.members, from);
+        self.cx.members.note(from, |member| member.missed = false);
+        self.swim.indirect.end(&mut self.cx.members, from);
         if ping.is_timed {
-            let took = now.time.since(ping.sent);
-            self.swim.timeouts.note_ack(&mut self.members, from, took, self.io.entered);
+            let took = self.cx.now.time.since(ping.sent);
+            self.swim.timeouts.note_ack(&mut self.cx, from, took);
             #[cfg(feature = "metrics")]
             crate::proto::Sample::RoundTrip(took).keep_in(&mut self.samples);
         }
         match ping.why {
             PingPurpose::Probe => {
-                if let Some(probe) = self.swim.prober.take(&mut self.io, ack.seq) {
-                    probe.report(&mut self.io, &mut self.members, ProbeOutcome::Answered, now);
+                if let Some(probe) = self.swim.prober.take(&mut self.cx.io, ack.seq) {
+                    probe.report(&mut self.cx, ProbeOutcome::Answered);
                 }
                 self.swim.timeouts.awareness.improve();
             }
             PingPurpose::Help { asker, seq } => {
-                self.io.timers.clear(&Timer::HelpNack(ack.seq));
-                self.io.timers.clear(&Timer::HelpEnd(ack.seq));
-                self.io.send_part(&self.members, &asker, kind::REACHED, &Reached { seq });
+                self.cx.io.timers.clear(&Timer::HelpNack(ack.seq));
+                self.cx.io.timers.clear(&Timer::HelpEnd(ack.seq));
+                self.cx.send_part(&asker, kind::REACHED, &Reached { seq });
             }
-            PingPurpose::Solicited => self.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
+            PingPurpose::Solicited => self.cx.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
             // `hear` has already ended the suspicion or noted that the zone is reachable.
             PingPurpose::Sign | PingPurpose::Check | PingPurpose::CheckNeighbour(_) => {}
             PingPurpose::CheckOther(suspect) => self.swim.checks.note_answer(&suspect),
@@ -84,13 +84,13 @@ impl Protocol {
     }
 
     /// Handles a request to confirm a suspicion.
-    pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit, now: Now) {
-        if !self.swim.report_limit.take(from, now.time) {
-            self.io.counters.helps_refused += 1;
+    pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit) {
+        if !self.swim.report_limit.take(from, self.cx.now.time) {
+            self.cx.io.counters.helps_refused += 1;
             return;
         }
-        if let Some(accusation) = zones::confirm_for_remote(&self.members, from, solicit) {
-            self.io.send_part(&self.members, from, kind::ACCUSATION, &accusation);
+        if let Some(accusation) = zones::confirm_for_remote(&self.cx.members, from, solicit) {
+            self.cx.send_part(from, kind::ACCUSATION, &accusation);
             return;
         }
         let accusation = Accusation {
@@ -100,33 +100,33 @@ impl Protocol {
             dead: false,
             accuser: from.clone(),
         };
-        self.ping_accused(&accusation, now);
+        self.ping_accused(&accusation);
     }
 
     /// Pings a member with the accusation attached. Without an ack, this node accuses it too.
-    pub(in crate::proto) fn ping_accused(&mut self, accusation: &Accusation, now: Now) {
+    pub(in crate::proto) fn ping_accused(&mut self, accusation: &Accusation) {
         let id = &accusation.node_id;
-        let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
+        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else { return };
         let same = (member.body.epoch, member.body.incarnation) == (accusation.epoch, accusation.incarnation);
         let is_solicited = |ping: &Pinged| ping.to == *id && matches!(ping.why, PingPurpose::Solicited);
         if *id == self.me || !same || self.swim.prober.pings.values().any(is_solicited) {
             return;
         }
-        let seq = self.ping(id, PingPurpose::Solicited, Some(accusation), now);
-        self.io.timers.set(Timer::SolicitEnd(seq), now.time + self.swim.timeouts.for_any_ack(&self.config));
+        let seq = self.ping(id, PingPurpose::Solicited, Some(accusation));
+        let wait = self.swim.timeouts.for_any_ack(&self.cx.config);
+        self.cx.io.timers.set(Timer::SolicitEnd(seq), self.cx.now.time + wait);
     }
 
-    pub(in crate::proto) fn end_solicited(&mut self, seq: u64, now: Now) {
+    pub(in crate::proto) fn end_solicited(&mut self, seq: u64) {
         let Some(ping) = self.swim.prober.pings.get(&seq) else { return };
-        let until =
-            ping.sent + self.swim.timeouts.before_confirmation(&self.members, &self.config, self.io.entered);
-        if now.time < until {
-            self.io.timers.set(Timer::SolicitEnd(seq), until);
+        let until = ping.sent + self.swim.timeouts.before_confirmation(&self.cx);
+        if self.cx.now.time < until {
+            self.cx.io.timers.set(Timer::SolicitEnd(seq), until);
             return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
         if self.swim.isolation.heard() > ping.sent {
-            self.accuse(&ping.to, "no answer to a ping that a peer asked for", now);
+            self.accuse(&ping.to, "no answer to a ping that a peer asked for");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::proto::membership::detection::schedule::{self, Schedule};
 use crate::proto::membership::timeouts::Timeouts;
-use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
+use crate::proto::{Context, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
 /// This node's turns in the schedule.
@@ -40,89 +40,70 @@ impl Turns {
     }
 
     /// Sets the timer of the next period, which local health may postpone by whole periods.
-    pub(super) fn plan_next_period(
-        &mut self,
-        io: &mut Io,
-        members: &mut Members,
-        config: &ProtocolConfig,
-        timeouts: &Timeouts,
-        now: Now,
-    ) {
-        self.is_in_step = self.begun.is_some_and(|before| has_kept_pace(before, now));
-        self.begun = Some(now);
+    pub(super) fn plan_next_period(&mut self, cx: &mut Context, timeouts: &Timeouts) {
+        self.is_in_step = self.begun.is_some_and(|before| has_kept_pace(before, cx.now));
+        self.begun = Some(cx.now);
         let periods = timeouts.awareness.period_factor();
-        let period = period(config, now) + u64::from(periods);
-        let next = match self.timed_turn(members, config, period) {
-            Some(turn) => start_of(config, period, now) + turn.probes_at,
-            None => now.time + config.ping_interval * periods,
+        let period = period(cx) + u64::from(periods);
+        let next = match self.timed_turn(cx, period) {
+            Some(turn) => start_of(cx, period) + turn.probes_at,
+            None => cx.now.time + cx.config.ping_interval * periods,
         };
-        io.timers.set(Timer::Period, next);
+        cx.io.timers.set(Timer::Period, next);
         if self.expected.is_none() {
-            self.expect_next_ping(io, members, config, timeouts, now);
+            self.expect_next_ping(cx, timeouts);
         }
     }
 
     /// Picks the target from the zone's shared schedule. With more nodes than connections it picks a connected ring
     /// neighbour, since a probe that needs a handshake costs more and takes longer to fail.
-    pub(in crate::proto) fn target(
-        &mut self,
-        members: &mut Members,
-        config: &ProtocolConfig,
-        now: Now,
-    ) -> Option<NodeId> {
-        Some(self.turn(members, config, period(config, now))?.target)
+    pub(in crate::proto) fn target(&mut self, cx: &mut Context) -> Option<NodeId> {
+        Some(self.turn(cx, period(cx))?.target)
     }
 
     /// The scheduled prober, if its ping has not come.
-    fn missing_prober(&self, members: &Members, config: &ProtocolConfig) -> Option<NodeId> {
+    fn missing_prober(&self, cx: &Context) -> Option<NodeId> {
         let (_, prober, due) = self.expected.as_ref()?;
-        let member = members.get(prober)?;
+        let member = cx.members.get(prober)?;
         let is_missing = member.status == NodeStatus::Alive
             && member.linked
-            && member.body.zone == *members.my_zone() // another zone has its own schedule
-            && member.heard < Some(*due - config.ping_interval / 4); // its clock may be ahead
+            && member.body.zone == *cx.members.my_zone() // another zone has its own schedule
+            && member.heard < Some(*due - cx.config.ping_interval / 4); // its clock may be ahead
         is_missing.then(|| prober.clone())
     }
 
     /// Replaces the expected ping with the one that follows it.
-    fn expect_next_ping(
-        &mut self,
-        io: &mut Io,
-        members: &mut Members,
-        config: &ProtocolConfig,
-        timeouts: &Timeouts,
-        now: Now,
-    ) {
-        let current = period(config, now);
+    fn expect_next_ping(&mut self, cx: &mut Context, timeouts: &Timeouts) {
+        let current = period(cx);
         let last = self.expected.take().map_or(current, |(period, ..)| period);
         let period = (last + 1).clamp(current, current + 1);
-        let Some(turn) = self.timed_turn(members, config, period) else { return };
-        let due = start_of(config, period, now) + turn.probed_at;
+        let Some(turn) = self.timed_turn(cx, period) else { return };
+        let due = start_of(cx, period) + turn.probed_at;
         // One timeout is for the path, and one for the difference between the clocks.
-        let overdue = due + timeouts.for_ack(members, config, &turn.prober) * 2;
-        if overdue > now.time {
-            io.timers.set(Timer::ExpectedPing, overdue);
+        let overdue = due + timeouts.for_ack(cx, &turn.prober) * 2;
+        if overdue > cx.now.time {
+            cx.io.timers.set(Timer::ExpectedPing, overdue);
             self.expected = Some((period, turn.prober, due));
         }
     }
 
     /// This node's turn, if the wall clock can time it.
-    fn timed_turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
-        if self.is_in_step { self.turn(members, config, period) } else { None }
+    fn timed_turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
+        if self.is_in_step { self.turn(cx, period) } else { None }
     }
 
-    fn turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
-        let me = RingPlace::of(members.me());
-        let home = members.local_part();
-        let reach = members.reach(config);
-        let others = &members.ring()[home];
+    fn turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
+        let me = RingPlace::of(cx.members.me());
+        let home = cx.members.local_part();
+        let reach = cx.reach();
+        let others = &cx.members.ring()[home];
         let rank = others.partition_point(|other| *other < me);
         let nodes = others.len() + 1;
         let step = self.schedule.step(period, nodes, reach)?;
         let after = (rank + step) % nodes;
         let before = (rank + nodes - step) % nodes;
         let [target, prober] = [after, before].map(|at| &others[at - usize::from(at > rank)]);
-        let time = |rank, place| schedule::offset(config.ping_interval, (rank, place), step, nodes);
+        let time = |rank, place| schedule::offset(cx.config.ping_interval, (rank, place), step, nodes);
         Some(Turn {
             target: target.node_id.clone(),
             probes_at: time(rank, me.hash),
@@ -134,26 +115,20 @@ impl Turns {
 
 impl Protocol {
     /// Probes the scheduled prober if its ping has not come, and goes on to the next period.
-    pub(in crate::proto) fn check_expected_ping(&mut self, now: Now) {
-        if let Some(prober) = self.swim.turns.missing_prober(&self.members, &self.config)
+    pub(in crate::proto) fn check_expected_ping(&mut self) {
+        if let Some(prober) = self.swim.turns.missing_prober(&self.cx)
             && !self.swim.timeouts.awareness.misses_messages()
         {
-            self.io.counters.pings_missed += 1;
-            self.probe_now(&prober, now);
+            self.cx.io.counters.pings_missed += 1;
+            self.probe_now(&prober);
         }
-        self.swim.turns.expect_next_ping(
-            &mut self.io,
-            &mut self.members,
-            &self.config,
-            &self.swim.timeouts,
-            now,
-        );
+        self.swim.turns.expect_next_ping(&mut self.cx, &self.swim.timeouts);
     }
 }
 
 /// The number of the current period, which is equal on all nodes.
-pub(super) fn period(config: &ProtocolConfig, now: Now) -> u64 {
-    now.wall_ms / period_ms(config)
+pub(super) fn period(cx: &Context) -> u64 {
+    cx.now.wall_ms / period_ms(&cx.config)
 }
 
 /// Whether the wall clock has advanced as much as the monotonic one, give or take an eighth.
@@ -167,10 +142,10 @@ fn period_ms(config: &ProtocolConfig) -> u64 {
     u64::try_from(config.ping_interval.as_millis()).unwrap_or(1).max(1)
 }
 
-fn start_of(config: &ProtocolConfig, period: u64, now: Now) -> Time {
-    let start_ms = period.saturating_mul(period_ms(config));
-    now.time + Duration::from_millis(start_ms.saturating_sub(now.wall_ms))
-        - Duration::from_millis(now.wall_ms.saturating_sub(start_ms))
+fn start_of(cx: &Context, period: u64) -> Time {
+    let start_ms = period.saturating_mul(period_ms(&cx.config));
+    cx.now.time + Duration::from_millis(start_ms.saturating_sub(cx.now.wall_ms))
+        - Duration::from_millis(cx.now.wall_ms.saturating_sub(start_ms))
 }
 
 #[cfg(test)]
@@ -193,6 +168,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!((a.io.counters.probes, a.io.counters.pings_missed), (20, 0));
+        assert_eq!((a.cx.io.counters.probes, a.cx.io.counters.pings_missed), (20, 0));
     }
 }

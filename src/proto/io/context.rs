@@ -1,0 +1,50 @@
+//! The context in which every part acts: the host's side, the member table, the settings and the time.
+
+use serde::Serialize;
+
+use super::Io;
+use crate::proto::{Members, Now, Output, ProtocolConfig};
+use crate::wire::Packet;
+use crate::{ClusterEvent, EventData, EventKind, NodeId};
+
+/// The state that all parts share. A rule that needs only one of the fields takes that field.
+#[derive(Clone, Debug)]
+pub(in crate::proto) struct Context {
+    pub(in crate::proto) io: Io,
+    pub(in crate::proto) members: Members,
+    pub(in crate::proto) config: ProtocolConfig,
+    /// The clocks at the input that is being handled. Each entry point sets it before it calls a rule that reads it.
+    pub(in crate::proto) now: Now,
+}
+
+impl Context {
+    pub(in crate::proto) fn send(&mut self, to: &NodeId, packet: Packet) {
+        let packet = self.with_version(to, packet);
+        self.io.counters.messages_sent += 1;
+        self.io.counters.bytes_sent += packet.len() as u64;
+        self.io.outputs.push_back(Output::Send { to: to.clone(), bytes: packet.into_bytes() });
+    }
+
+    pub(in crate::proto) fn send_part(&mut self, to: &NodeId, kind: u8, body: &impl Serialize) {
+        self.send(to, Packet::of(kind, body));
+    }
+
+    /// Sets a packet to the newest wire version that its receiver speaks.
+    pub(in crate::proto) fn with_version(&self, to: &NodeId, mut packet: Packet) -> Packet {
+        packet.set_version(self.version_with(to));
+        #[cfg(test)]
+        crate::proto::testing::next_version::write(&mut packet);
+        packet
+    }
+
+    /// The newest wire version shared with a peer; the oldest if not connected, as it may return as an older build.
+    pub(in crate::proto) fn version_with(&self, peer: &NodeId) -> u8 {
+        let (oldest, newest) = self.io.versions;
+        let linked = self.members.get(peer).filter(|member| member.linked);
+        u8::try_from(linked.map_or(oldest, |member| member.speaks.clamp(oldest, newest))).unwrap_or(u8::MAX)
+    }
+
+    pub(in crate::proto) fn event_data(&mut self, kind: EventKind, id: Option<NodeId>, data: EventData) {
+        self.io.outputs.push_back(Output::Event(ClusterEvent::new(kind, id, self.now.wall(), data)));
+    }
+}
