@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, time::Duration};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use super::{
@@ -10,13 +10,19 @@ use super::{
     access::{self, ClientAccess},
     answers::{AdoptedOrders, WriteCheck},
     apply, backends,
-    client::{ControlClient, failure, next},
+    client::{ControlClient, item, next},
     entries,
+    events::{EventList, WatchEnd},
     journal::OrderLine,
-    json::{millis, moment, of_change, of_event, of_record, plain},
+    json::{millis, moment, of_change, of_event, of_record, plain, readable_as},
     limits,
+    node_answers::{
+        EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList, MemberPart,
+        NodeDescription, RecordRemoval, RecordRow, RecordWritten, ReloadAnswer, ScanEnd, StatsAnswer,
+        TypeList, TypeRow,
+    },
     protocol::{ApplyRequest, BACKENDS, Request},
-    refusal::{Refusal, sent},
+    refusal::{Refusal, failure, sent},
     roll::{self, ClaimedRoll},
     sources,
 };
@@ -50,31 +56,25 @@ pub(super) async fn answer(
     }
     let is_order = access::is_order(&request);
     let mut answered = match request {
-        Request::Members {} => Ok(json!({ "members": members(cluster), "summary": service.summary() })),
-        Request::Info {} => Ok(json!({ "info": info(service).await })),
-        // Commands greet with this request. By `version` they know that the agent takes `who` with every order.
-        Request::Latency {} => Ok(json!({ "latencies": service.latencies(), "version": env!("CARGO_PKG_VERSION") })),
-        Request::Stats {} => Ok(json!({ "stats": plain(&cluster.stats()) })),
-        Request::Explain { node } => explain(cluster, &node),
-        Request::Forget { node, who } => forget(cluster, &node, &who),
-        Request::Join { addresses } => {
-            cluster.join(&addresses).await.map(|answered| json!({ "answered": answered })).map_err(Refusal::from)
+        Request::Members {} => Ok(json!(members(service))),
+        Request::Info {} => {
+            let info = info(service).await;
+            Ok(json!(InfoAnswer { info }))
         }
-        Request::Leave {} => match &service.shared.control.leave {
-            Some(leave) => leave().await.map(|()| json!({})).map_err(Refusal::from),
-            None => Err(not_by_socket("leaves the cluster when it ends").into()),
-        },
-        Request::Reload {} => match &service.shared.control.reload {
-            Some(reload) => reload().await.map_err(Refusal::from).map(|Reloaded { changes, needs_restart }| {
-                json!({ "changes": changes, "needs_restart": needs_restart })
-            }),
-            None => Err(not_by_socket("reads its configuration when it starts").into()),
-        },
-        Request::Events { limit } => Ok(json!({ "events": service.shared.control.history.to_json(limit) })),
+        Request::Latency {} => Ok(json!(latencies(service))),
+        Request::Stats {} => Ok(json!(StatsAnswer { stats: plain(&cluster.stats()) })),
+        Request::Explain { node } => sent(explain(cluster, &node)),
+        Request::Forget { node, who } => sent(forget(cluster, &node, &who)),
+        Request::Join { addresses } => sent(join(cluster, &addresses).await),
+        Request::Leave {} => sent(leave(service).await),
+        Request::Reload {} => sent(reload(service).await),
+        Request::Events { limit } => {
+            Ok(json!(EventList { events: service.shared.control.history.last(limit) }))
+        }
         Request::Get { state_type, key, limit } => {
             return get(cluster, &state_type, key, limit, client).await;
         }
-        Request::Keys { state_type: None, .. } => Ok(json!({ "types": types(cluster) })),
+        Request::Keys { state_type: None, .. } => Ok(json!(types(cluster))),
         Request::Keys { state_type: Some(name), prefix, limit } => {
             return keys(cluster, &name, prefix, limit, client).await;
         }
@@ -83,15 +83,11 @@ pub(super) async fn answer(
             let wait = wait.map(Duration::from_millis);
             tokio::select! {
                 biased; // write the record even if the client has disconnected
-                set = set(service, &state_type, key, &value, options, wait) => set,
+                set = set(service, &state_type, key, &value, options, wait) => sent(set),
                 () = client.hung_up() => return Ok(()),
             }
         }
-        Request::Remove { state_type, key } => match cluster.remove(named(cluster, &state_type), key) {
-            Ok(None) if !cluster.is_running() => Err(Error::NotRunning.into()),
-            Ok(removed) => Ok(json!({ "removed": removed.as_ref().map(of_record), "current": service.is_current() })),
-            Err(error) => Err(error.into()),
-        },
+        Request::Remove { state_type, key } => sent(remove(service, &state_type, key)),
         Request::Watch { state_type, nodes, backends: false } => {
             return watch(service, state_type, nodes, client).await;
         }
@@ -101,11 +97,16 @@ pub(super) async fn answer(
             sent(limits::set(service, &name, &rule, &who))
         }
         Request::ShowLimit { key } => sent(limits::show(service, &key).await),
-        Request::ResetLimit { key, rule, who } => sent(limits::reset(service, &key, rule.as_deref(), &who).await),
+        Request::ResetLimit { key, rule, who } => {
+            sent(limits::reset(service, &key, rule.as_deref(), &who).await)
+        }
         Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
         Request::Roles {} => sent(super::roles::status(cluster).map_err(Refusal::from)),
         Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
-        Request::CheckWrite { state_type } => Ok(json!(WriteCheck { refusal: access.check_write(&state_type, cluster).err() })),
+        Request::CheckWrite { state_type } => {
+            let refusal = access.check_write(&state_type, cluster).err();
+            Ok(json!(WriteCheck { refusal }))
+        }
         Request::Export {} => apply::export(service, client).await?,
         Request::Apply(part) => apply::receive(service, part, &mut state.unapplied).await,
         Request::Sources {} => Ok(json!(sources::list(cluster))),
@@ -151,59 +152,95 @@ fn all_named(cluster: &Cluster, name: String) -> Vec<StateType> {
     if known.is_empty() { vec![StateType::shared(name.clone()), StateType::per_node(name)] } else { known }
 }
 
-fn members(cluster: &Cluster) -> Vec<Value> {
-    let me = cluster.node_id();
-    let member = |(id, info): (NodeId, NodeInfo)| {
-        let mut member = plain(&info);
-        // Ages, unlike timestamps, do not depend on the client's clock.
-        let ago = info.last_seen.elapsed().unwrap_or_default();
-        member["seen_ago"] = if id == me { 0.into() } else { millis(ago) };
-        member["probed_ago"] =
-            info.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default())).into();
-        let explained = (info.status != NodeStatus::Alive).then(|| cluster.explain(&id)).flatten();
-        member["since_ago"] = explained.map(|why| millis(why.member.since)).into();
-        member["is_self"] = (id == me).into();
-        member
-    };
-    cluster.all_nodes().into_iter().map(member).collect()
+fn members(service: &Service) -> MemberList {
+    let cluster = service.cluster();
+    let members = cluster.all_nodes().values().map(|info| member(cluster, info)).collect();
+    MemberList { members, summary: Some(service.summary()) }
 }
 
-async fn info(service: &Service) -> Value {
+fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
+    let mut member: MemberPart = readable_as(info);
+    member.is_self = info.node_id == cluster.node_id();
+    let unseen = if member.is_self { Duration::ZERO } else { info.last_seen.elapsed().unwrap_or_default() };
+    member.seen_ago = Some(millis(unseen));
+    member.probed_ago = info.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default()));
+    if info.status != NodeStatus::Alive {
+        member.since_ago = cluster.explain(&info.node_id).map(|why| millis(why.member.since));
+    }
+    member
+}
+
+async fn info(service: &Service) -> NodeDescription {
     let cluster = service.cluster();
     let shared = &service.shared;
     let me = cluster.local_node();
     let stats = cluster.stats();
-    json!({
-        "node_id": me.node_id.as_str(),
-        "cluster": service.cluster_name(),
-        "status": stats.status.as_str(),
-        "address": me.address.to_string(),
-        "zone": me.zone,
-        "tags": me.tags,
-        "view": plain(&cluster.view()),
-        "synced": cluster.wait_synced(Duration::ZERO).await.is_ok(),
-        "alive": stats.membership.alive_count,
-        "records": stats.gossip.counters.records_held,
-        "started": moment(me.join_time),
-        "certificate_end": stats.identity.not_after.map(moment),
-        "config": shared.control.config_file.as_ref().map(|path| path.display().to_string()),
-        "socket": shared.socket.display().to_string(),
-        "pid": std::process::id(),
-        "version": env!("CARGO_PKG_VERSION"),
-    })
+    NodeDescription {
+        node_id: me.node_id.as_str().into(),
+        cluster: service.cluster_name(),
+        status: stats.status.as_str().into(),
+        address: me.address.to_string(),
+        zone: me.zone,
+        tags: me.tags,
+        view: plain(&cluster.view()),
+        synced: cluster.wait_synced(Duration::ZERO).await.is_ok(),
+        alive: stats.membership.alive_count,
+        records: stats.gossip.counters.records_held,
+        started: moment(me.join_time),
+        certificate_end: stats.identity.not_after.map(moment),
+        config: shared.control.config_file.as_ref().map(|path| path.display().to_string()),
+        socket: shared.socket.display().to_string(),
+        pid: std::process::id(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        rest: Map::new(),
+    }
 }
 
-fn explain(cluster: &Cluster, node: &str) -> Result<Value, Refusal> {
+fn latencies(service: &Service) -> LatencyList {
+    LatencyList { latencies: service.latencies(), version: Some(env!("CARGO_PKG_VERSION").into()) }
+}
+
+fn explain(cluster: &Cluster, node: &str) -> Result<ExplainAnswer, Refusal> {
     let node = NodeId::new(node)?;
     let explained = cluster.explain(&node);
-    Ok(json!({ "explanation": explained.as_ref().map(plain), "text": explained.map(|why| why.to_string()) }))
+    Ok(ExplainAnswer { explanation: plain(&explained), text: explained.map(|why| why.to_string()) })
 }
 
-fn forget(cluster: &Cluster, node: &str, who: &str) -> Result<Value, Refusal> {
+fn forget(cluster: &Cluster, node: &str, who: &str) -> Result<EmptyAnswer, Refusal> {
     let node = NodeId::new(node)?;
     cluster.forget(&node)?;
     OrderLine::of_forget(&node).note_author(cluster, who);
-    Ok(json!({}))
+    Ok(EmptyAnswer {})
+}
+
+async fn join(cluster: &Cluster, addresses: &[String]) -> Result<JoinAnswer, Refusal> {
+    let answered = cluster.join(addresses).await?;
+    Ok(JoinAnswer { answered })
+}
+
+async fn leave(service: &Service) -> Result<EmptyAnswer, Refusal> {
+    let Some(handler) = &service.shared.control.leave else {
+        return Err(not_by_socket("leaves the cluster when it ends").into());
+    };
+    handler().await?;
+    Ok(EmptyAnswer {})
+}
+
+async fn reload(service: &Service) -> Result<ReloadAnswer, Refusal> {
+    let Some(handler) = &service.shared.control.reload else {
+        return Err(not_by_socket("reads its configuration when it starts").into());
+    };
+    let Reloaded { changes, needs_restart } = handler().await?;
+    Ok(ReloadAnswer { changes, needs_restart })
+}
+
+fn remove(service: &Service, state_type: &str, key: String) -> Result<RecordRemoval, Refusal> {
+    let cluster = service.cluster();
+    let removed = cluster.remove(named(cluster, state_type), key)?;
+    if removed.is_none() && !cluster.is_running() {
+        return Err(Error::NotRunning.into());
+    }
+    Ok(RecordRemoval { removed: removed.as_ref().map(of_record), current: service.is_current() })
 }
 
 fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal> {
@@ -217,7 +254,7 @@ async fn set(
     value: &Value,
     options: Options,
     wait: Option<Duration>,
-) -> Result<Value, Refusal> {
+) -> Result<RecordWritten, Refusal> {
     if state_type == BACKENDS {
         entries::check_room_for_record(service, &key, value)?;
     }
@@ -227,19 +264,16 @@ async fn set(
         return Err(Refusal::Fault("wait cannot be combined with ttl or urgent".into()));
     }
     let (record, warning) = write(cluster, &state_type, &key, value, options)?;
-    let mut answer = json!({ "record": of_record(&record) });
-    if let Some(warning) = warning {
-        answer["warning"] = warning.into();
-    }
+    let mut answer = RecordWritten { record: Some(of_record(&record)), warning, ..RecordWritten::default() };
     let Some(limit) = wait else { return Ok(answer) };
     let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {
         format!("{state_type}/{key} was written, but its replication could not be confirmed: {error}")
     })?;
-    answer["silent"] = json!(holders.silent);
-    answer["second_hand"] = json!(holders.second_hand);
+    answer.silent = Some(holders.silent.clone());
+    answer.second_hand = Some(holders.second_hand.clone());
     let Spread { reached, missing } = holders.into();
-    answer["reached"] = json!(reached);
-    answer["missing"] = json!(missing);
+    answer.reached = Some(reached);
+    answer.missing = Some(missing);
     Ok(answer)
 }
 
@@ -283,24 +317,26 @@ async fn get(
     client: &mut ControlClient,
 ) -> io::Result<()> {
     let state_type = named(cluster, state_type);
-    if let Some(key) = key.as_ref().filter(|_| !state_type.is_per_node()) {
+    if let Some(key) = &key
+        && !state_type.is_per_node()
+    {
         let record = cluster.get(&state_type, key);
         if let Some(record) = &record {
-            client.send(&json!({ "item": aged(record) })).await?;
+            client.send(&item(&aged(record))).await?;
         }
         let count = usize::from(record.is_some());
-        return client.send(&good(json!({ "count": count, "more": false, "per_node": false }))).await;
+        return client.send(&good(json!(ScanEnd { count, more: false, per_node: false }))).await;
     }
-    let wanted =
-        move |record: SyncableState| key.as_ref().is_none_or(|key| record.key == *key).then(|| aged(&record));
+    let wanted = move |record: SyncableState| {
+        key.as_ref().is_none_or(|key| record.key == *key).then(|| item(&aged(&record)))
+    };
     read(cluster, state_type, limit, wanted, client).await
 }
 
 /// A record with its age, according to its writer's clock.
-fn aged(record: &SyncableState) -> Value {
-    let mut aged = of_record(record);
-    aged["age"] = millis(record.timestamp.elapsed().unwrap_or_default());
-    aged
+fn aged(record: &SyncableState) -> RecordRow {
+    let age = millis(record.timestamp.elapsed().unwrap_or_default());
+    RecordRow { age: Some(age), ..of_record(record) }
 }
 
 async fn keys(
@@ -312,14 +348,16 @@ async fn keys(
 ) -> io::Result<()> {
     let mut sent = BTreeSet::new(); // a per-node type repeats a key for each node
     let wanted = move |record: SyncableState| {
-        let is_new =
-            record.key.starts_with(&prefix) && sent.len() <= limit && sent.insert(record.key.clone());
-        is_new.then(|| record.key.into())
+        if !record.key.starts_with(&prefix) || sent.len() > limit {
+            return None;
+        }
+        let is_new = sent.insert(record.key.clone());
+        is_new.then(|| item(&record.key))
     };
     read(cluster, named(cluster, state_type), limit, wanted, client).await
 }
 
-/// Scans a table on a blocking thread, since it may be large, and sends the items that `wanted` returns.
+/// Scans a table on a blocking thread, since it may be large, and sends the lines that `wanted` returns.
 async fn read(
     cluster: &Cluster,
     state_type: StateType,
@@ -327,7 +365,7 @@ async fn read(
     mut wanted: impl FnMut(SyncableState) -> Option<Value> + Send + 'static,
     client: &mut ControlClient,
 ) -> io::Result<()> {
-    let (sender, mut items) = mpsc::channel(AHEAD);
+    let (sender, mut lines) = mpsc::channel(AHEAD);
     let per_node = state_type.is_per_node();
     let table = cluster.clone();
     let reading = tokio::task::spawn_blocking(move || {
@@ -337,25 +375,37 @@ async fn read(
             if has_more {
                 return;
             }
-            if let Some(item) = wanted(record) {
-                has_more = room == 0 || sender.blocking_send(item).is_err();
-                room = room.saturating_sub(1);
+            let Some(line) = wanted(record) else { return };
+            if room == 0 {
+                has_more = true;
+                return;
             }
+            room -= 1;
+            let sent = sender.blocking_send(line);
+            has_more = sent.is_err(); // the client has gone, which ends the scan too
         });
         has_more
     });
     let mut count = 0;
-    while let Some(item) = items.recv().await {
-        client.send(&json!({ "item": item })).await?;
+    while let Some(line) = lines.recv().await {
+        client.send(&line).await?;
         count += 1;
     }
     let has_more = reading.await.unwrap_or_default();
-    client.send(&good(json!({ "count": count, "more": has_more, "per_node": per_node }))).await
+    client.send(&good(json!(ScanEnd { count, more: has_more, per_node }))).await
 }
 
-fn types(cluster: &Cluster) -> Vec<Value> {
-    let row = |(of, records): (StateType, usize)| json!({ "state_type": of.as_str(), "per_node": of.is_per_node(), "records": records });
-    cluster.state_types().into_iter().map(row).collect()
+fn types(cluster: &Cluster) -> TypeList {
+    let mut types = Vec::new();
+    for (of, records) in cluster.state_types() {
+        types.push(TypeRow {
+            state_type: of.as_str().into(),
+            per_node: of.is_per_node(),
+            records,
+            rest: Map::new(),
+        });
+    }
+    TypeList { types }
 }
 
 /// Streams events until the client disconnects or the socket closes. A slow client gets `lagged` items.
@@ -370,27 +420,26 @@ async fn watch(
     let mut events = Vec::from_iter((nodes || state_types.is_empty()).then(|| cluster.events()));
     let mut changes: Vec<_> = state_types.iter().map(|state_type| cluster.watch(state_type)).collect();
     loop {
-        let item = tokio::select! {
+        let line = tokio::select! {
             (_, event) = next(&mut events) => {
                 if nodes && event.kind == EventKind::StateChanged {
                     continue;
                 }
-                of_event(&event)
+                item(&of_event(&event))
             }
             (of, change) = next(&mut changes) => {
                 if let StateChange::Lagged { .. } = &change {
                     changes[of] = cluster.watch(&state_types[of]); // replays all current records
                 }
-                of_change(&change)
+                item(&of_change(&change))
             }
             () = client.hung_up() => return Ok(()),
             () = service.stopped() => break,
         };
-        let item = json!({ "item": item });
         tokio::select! {
-            sent = client.send_untimed(&item) => sent?,
+            sent = client.send_untimed(&line) => sent?,
             () = service.stopped() => return Ok(()), // a line is half written
         }
     }
-    client.send(&good(json!({ "ended": "the agent is ending" }))).await
+    client.send(&good(json!(WatchEnd { ended: "the agent is ending" }))).await
 }

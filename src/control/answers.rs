@@ -1,10 +1,10 @@
-//! The control socket's answers, for the agent that writes them and the commands that read them. A field that an older
-//! agent lacks has its default.
+//! The control socket's answers about backends, balancers, limits and sources, for the agent that writes them and the
+//! commands that read them. A field that an older agent lacks has its default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 
 use crate::{
     NodeId,
@@ -70,7 +70,7 @@ pub struct BackendRow {
     pub why: String,
     pub since: Option<String>,
     /// In milliseconds, like all durations.
-    pub since_ago: Option<serde_json::Number>,
+    pub since_ago: Option<Number>,
     pub health: HealthPart,
     pub drain: Option<DrainPart>,
     pub open: Option<u64>,
@@ -119,7 +119,7 @@ pub struct CheckPart {
     pub status: String,
     pub reason: String,
     pub last_check: Value,
-    pub checked_ago: Value,
+    pub checked_ago: Option<Number>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -237,7 +237,7 @@ pub struct ForEach<T> {
     pub current: bool,
 }
 
-const fn yes() -> bool {
+pub(super) const fn yes() -> bool {
     true
 }
 

@@ -2,19 +2,22 @@
 
 use std::{collections::BTreeSet, io, time::Duration};
 
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{
     POLL, Service,
-    client::ControlClient,
+    client::{ControlClient, item},
     declared::{
-        AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend, DeclaredMistake, KeyFault,
-        RULES_MAX,
+        AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend, DeclaredMistake,
+        DeclaredRule, KeyFault, RULES_MAX,
     },
     floor,
     journal::OrderLine,
-    limits, plan,
+    limits,
+    node_answers::EmptyAnswer,
+    plan,
     protocol::{BACKENDS, LIMIT_RULES},
     refusal::{Refusal, sent},
     sources,
@@ -39,6 +42,14 @@ const ITEM_LEN: usize = 250;
 /// A rule to set, or `None` to remove it.
 type RuleWrite = (String, Option<LimitRule>);
 
+/// An item of an export, which commands read as a `DeclaredList`.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum ExportItem<'a> {
+    Backends(&'a [DeclaredBackend]),
+    Limits(&'a [DeclaredRule]),
+}
+
 /// Sends the backends that no source keeps, and all rules.
 pub(super) async fn export(
     service: &Service,
@@ -51,12 +62,12 @@ pub(super) async fn export(
     let backends =
         fleet.backends().select(|name, it| belongs_in_file(it).then(|| DeclaredBackend::of(name, &it.entry)));
     for part in backends.chunks(ITEM_LEN) {
-        client.send(&json!({ "item": { "backends": part } })).await?;
+        client.send(&item(&ExportItem::Backends(part))).await?;
     }
     let rules = service.limit_rules().map(crate::lb::LimitRules::all).unwrap_or_default();
     let rules: Vec<_> = rules.iter().map(|(name, rule)| limits::declaration(name, rule)).collect();
-    client.send(&json!({ "item": { "limits": rules } })).await?;
-    Ok(Ok(json!({})))
+    client.send(&item(&ExportItem::Limits(&rules))).await?;
+    Ok(Ok(json!(EmptyAnswer {})))
 }
 
 fn belongs_in_file(listing: &Listing) -> bool {
@@ -108,7 +119,7 @@ pub(super) async fn receive(
     }
     if request.more {
         *earlier = Some(request);
-        return Ok(json!({}));
+        return Ok(json!(EmptyAnswer {}));
     }
     sent(apply(service, request).await)
 }

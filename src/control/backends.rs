@@ -6,16 +6,17 @@ use std::{
     time::Duration,
 };
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::interval;
 
 use super::{
     Service,
     answers::{EntryChange, ForEach, FreezeState, MarginList},
     balancers,
-    client::{ControlClient, next},
+    client::{ControlClient, item, next},
     drains::{self, DrainRequest, Strictness},
     entries::{self, EntryEdit, EntryOrder},
+    events::{BackendChange, GoneBackend},
     floor,
     json::moment,
     protocol::Request,
@@ -24,12 +25,18 @@ use super::{
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
-    lb::{Backend, BackendView, Change, ChangeStream, Drain, Fleet},
+    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet},
     util::clock,
 };
 
 /// Interval at which a watch checks whether the node has synced, and whether its client is gone.
 const POLL: Duration = Duration::from_millis(100);
+
+/// A backend as a watch has last sent it.
+struct SentBackend {
+    state: BackendState,
+    fields: Value,
+}
 
 /// Answers a request about backends. Returns `None` if the client has disconnected.
 pub(super) async fn answer(
@@ -159,7 +166,7 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
                 // Backends from the initial sync may still be queued, and must precede `complete`.
                 changes = resync(fleet, &mut sent, client).await?;
                 is_complete = true;
-                client.send(&json!({ "item": { "kind": "complete", "backends": sent.len() } })).await?;
+                client.send(&item(&BackendChange::Complete { backends: sent.len() })).await?;
             },
             () = service.stopped() => return Ok(()),
         }
@@ -169,7 +176,7 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
 /// Sends the differences between `sent` and the current backends, and returns a stream of later changes.
 async fn resync(
     fleet: &Fleet,
-    sent: &mut BTreeMap<String, Value>,
+    sent: &mut BTreeMap<String, SentBackend>,
     client: &mut ControlClient,
 ) -> io::Result<ChangeStream<BackendView>> {
     let changes = fleet.look_at_changes();
@@ -184,21 +191,24 @@ async fn resync(
 async fn send_change(
     name: String,
     view: Option<&BackendView>,
-    sent: &mut BTreeMap<String, Value>,
+    sent: &mut BTreeMap<String, SentBackend>,
     client: &mut ControlClient,
 ) -> io::Result<()> {
-    let was = sent.get(&name).map(|was| was["state"].clone());
-    let item = match view.map(brief) {
-        Some(new) if sent.get(&name) == Some(&new) => return Ok(()),
-        Some(new) => {
-            let item = json!({ "kind": "backend", "timestamp": moment(clock::wall_now()), "was": was, "backend": new });
-            sent.insert(name, new);
-            item
+    let old = sent.get(&name);
+    let was = old.map(|old| old.state);
+    let timestamp = moment(clock::wall_now());
+    let Some(view) = view else {
+        if sent.remove(&name).is_none() {
+            return Ok(());
         }
-        None if sent.remove(&name).is_none() => return Ok(()),
-        None => {
-            json!({ "kind": "gone", "timestamp": moment(clock::wall_now()), "was": was, "backend": { "name": name } })
-        }
+        let line = item(&BackendChange::Gone { timestamp, was, backend: GoneBackend { name: &name } });
+        return client.send_untimed(&line).await;
     };
-    client.send_untimed(&json!({ "item": item })).await
+    let fields = brief(view);
+    if old.is_some_and(|old| old.fields == fields) {
+        return Ok(());
+    }
+    let line = item(&BackendChange::Backend { timestamp, was, backend: &fields });
+    sent.insert(name, SentBackend { state: view.state, fields });
+    client.send_untimed(&line).await
 }

@@ -3,6 +3,7 @@
 use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
 use futures_core::Stream;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest, Ready},
@@ -17,10 +18,12 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// Interval at which an idle connection is checked for a disconnect.
 const POLL: Duration = Duration::from_secs(1);
 
-pub(super) fn failure(fault: &str) -> Value {
-    json!({ "ok": false, "error": fault })
+/// Wraps one item of an answer.
+pub(super) fn item(item: &impl Serialize) -> Value {
+    json!({ "item": item })
 }
 
+/// Encodes one line. Answers become a [`Value`] first, because that sorts their keys.
 pub(super) fn line(answer: &Value) -> Vec<u8> {
     let mut line = answer.to_string().into_bytes();
     line.push(b'\n');

@@ -6,14 +6,13 @@ use std::{
     time::Duration,
 };
 
-use serde_json::json;
 use tokio::time::{interval, sleep};
 
 use super::{
     Service,
     answers::{DrainProgress, DrainReport, ForEach, Undrained},
     balancers::{is_behind_hub, why_gone},
-    client::{ControlClient, next},
+    client::{ControlClient, item, next},
     floor::{self, Passed},
     journal::{OrderLine, drain_key},
     json::{readable_as, unix_millis},
@@ -151,7 +150,7 @@ async fn wait(
                 }
                 let now = Some(progress(service, key, &views[at]));
                 if now != sent {
-                    client.send(&json!({ "item": now })).await.map_err(|error| Abort::Gone(Err(error)))?;
+                    client.send(&item(&now)).await.map_err(|error| Abort::Gone(Err(error)))?;
                     sent = now;
                 }
                 if !request.named.are_names_of(&given.targets) {

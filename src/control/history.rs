@@ -5,10 +5,12 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::json::{moment, of_event};
+use super::{
+    events::{EventDetail, EventRow},
+    json::{moment, of_event},
+};
 use crate::{
     Cluster, ClusterEvent, EventKind, Subscription,
     lb::{BackendView, Change, Fleet},
@@ -19,7 +21,7 @@ const EVENTS_MAX: usize = 500;
 
 #[derive(Default)]
 struct Events {
-    kept: VecDeque<Value>,
+    kept: VecDeque<EventRow>,
     /// Total number of events, including evicted ones.
     count: usize,
 }
@@ -60,20 +62,20 @@ impl History {
     }
 
     /// The last `limit` events, the oldest first.
-    pub(super) fn to_json(&self, limit: usize) -> Vec<Value> {
+    pub(super) fn last(&self, limit: usize) -> Vec<EventRow> {
         let Events { kept, .. } = &*lock(&self.kept);
         let mut events: Vec<_> = kept.iter().cloned().collect();
         // An order is added once its author is known, and belongs before its effects.
-        events.sort_by_cached_key(|event| (event["timestamp"].to_string(), event["kind"] != "order"));
+        events.sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
         events.split_off(events.len().saturating_sub(limit))
     }
 
-    pub(super) fn add(&self, event: Value) {
+    pub(super) fn add(&self, event: EventRow) {
         keep(&self.kept, event);
     }
 
     /// Returns the total count, and the retained events that follow the first `place`.
-    pub(super) fn after(&self, place: usize) -> (usize, Vec<Value>) {
+    pub(super) fn after(&self, place: usize) -> (usize, Vec<EventRow>) {
         let Events { kept, count } = &*lock(&self.kept);
         let new = count.saturating_sub(place);
         (*count, kept.iter().skip(kept.len().saturating_sub(new)).cloned().collect())
@@ -86,7 +88,7 @@ impl Drop for History {
     }
 }
 
-fn keep(events: &Kept, event: Value) {
+fn keep(events: &Kept, event: EventRow) {
     let Events { kept, count } = &mut *lock(events);
     if kept.len() == EVENTS_MAX {
         kept.pop_front();
@@ -96,7 +98,7 @@ fn keep(events: &Kept, event: Value) {
 }
 
 /// The event for a backend's change, or `None` if its state is unchanged.
-fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<Value> {
+fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRow> {
     let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
     let was = state(old);
     let is = state(new);
@@ -109,31 +111,37 @@ fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<Value> 
         Some(new) if new.why.is_empty() => format!("backend {} is {is}", view.name),
         Some(new) => format!("backend {} is {is}: {}", view.name, new.why),
     };
-    Some(json!({
-        "kind": "backend",
-        "backend": view.name,
-        "state": is.to_string(),
-        "was": was.to_string(),
-        "timestamp": moment(clock::wall_now()),
-        "text": text,
-    }))
+    let detail = EventDetail::Backend { backend: view.name.clone(), state: is, was };
+    Some(EventRow { kind: "backend".into(), timestamp: moment(clock::wall_now()), text, detail })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control::events::EventSubject;
+
+    fn numbered(number: usize) -> EventRow {
+        let detail = EventDetail::Cluster { node_id: None, data: EventSubject::Other("none".into()) };
+        EventRow { kind: String::new(), timestamp: String::new(), text: number.to_string(), detail }
+    }
+
+    fn numbers(events: &[EventRow]) -> Vec<usize> {
+        events.iter().map(|event| event.text.parse().unwrap()).collect()
+    }
 
     #[test]
     fn recent_events_are_kept_and_a_follower_gets_each_once() {
         let history = History { kept: Kept::default(), subscriptions: Vec::new() };
         for number in 0..EVENTS_MAX + 3 {
-            keep(&history.kept, number.into());
+            history.add(numbered(number));
         }
         let (place, all) = history.after(0);
-        assert_eq!((all.len(), &all[0]), (EVENTS_MAX, &json!(3)));
-        assert_eq!(history.to_json(2), [json!(EVENTS_MAX + 1), json!(EVENTS_MAX + 2)]);
-        assert_eq!(history.after(place), (place, Vec::new()));
-        keep(&history.kept, "new".into());
-        assert_eq!(history.after(place), (place + 1, vec![json!("new")]));
+        assert_eq!((all.len(), numbers(&all)[0]), (EVENTS_MAX, 3));
+        assert_eq!(numbers(&history.last(2)), [EVENTS_MAX + 1, EVENTS_MAX + 2]);
+        let (same, none) = history.after(place);
+        assert_eq!((same, none.len()), (place, 0));
+        history.add(numbered(0));
+        let (next, new) = history.after(place);
+        assert_eq!((next, numbers(&new)), (place + 1, vec![0]));
     }
 }

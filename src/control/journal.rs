@@ -13,7 +13,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde_json::json;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
@@ -22,9 +21,9 @@ use tokio::{
 use super::{
     Service,
     client::next,
+    events::{EventDetail, EventRow, OrderSigner},
     json::{moment, unix_millis},
     protocol::{BACKENDS, DRAINS, LIMIT_RULES},
-    signer::OrderSigner,
 };
 use crate::{
     Cluster, NodeId, Options, StateChange, StateType, Subscription,
@@ -352,10 +351,9 @@ pub(super) async fn keep(service: &Service) {
         });
         tracing::info!("{signed}{}", shown::one_line(&text));
         let timestamp = moment(at.min(clock::wall_now()));
-        control.history.add(json!({
-            "kind": "order", "what": line.what, "who": who, "node_id": node, "why": why, "timestamp": timestamp,
-            "signer": line.signer, "text": signed + &text,
-        }));
+        let why = why.to_owned();
+        let detail = EventDetail::Order { what: line.what, who, why, node_id: node, signer: line.signer };
+        control.history.add(EventRow { kind: "order".into(), timestamp, text: signed + &text, detail });
     }
 }
 

@@ -8,7 +8,11 @@ use serde::{
 };
 use serde_json::{Map, Number, Value, json};
 
-use crate::{ClusterEvent, EventData, NodeId, StateChange, SyncableState, util::utc::utc};
+use super::{
+    events::{EventDetail, EventRow, EventSubject, RecordChange},
+    node_answers::RecordRow,
+};
+use crate::{ClusterEvent, EventData, StateChange, SyncableState, util::utc::utc};
 
 /// Serializes a value, with times in UTC (RFC 3339) and durations in milliseconds.
 pub fn plain(value: &impl Serialize) -> Value {
@@ -36,7 +40,7 @@ fn readable(value: Value) -> Value {
                 return moment(SystemTime::UNIX_EPOCH + span(seconds, nanos)).into();
             }
             if let (Some(seconds), Some(nanos)) = (number("secs"), number("nanos")) {
-                return millis(span(seconds, nanos));
+                return millis(span(seconds, nanos)).into();
             }
             fields.into_iter().map(|(name, value)| (name, readable(value))).collect::<Map<_, _>>().into()
         }
@@ -50,13 +54,14 @@ fn span(seconds: u64, nanos: u64) -> std::time::Duration {
 
 /// A duration in milliseconds, with microsecond precision.
 #[must_use]
-pub fn millis(span: std::time::Duration) -> Value {
+pub fn millis(span: std::time::Duration) -> Number {
     let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
     if micros.is_multiple_of(1_000) {
         return (micros / 1_000).into();
     }
     #[expect(clippy::cast_precision_loss, reason = "285 years are exact")]
-    (micros as f64 / 1_000.0).into()
+    let fractional = micros as f64 / 1_000.0;
+    Number::from_f64(fractional).unwrap_or_else(|| 0_u64.into()) // it is finite
 }
 
 /// A time in UTC, with millisecond precision.
@@ -66,41 +71,43 @@ pub fn moment(time: SystemTime) -> String {
     format!("{}.{millis:03}Z", utc(time).trim_end_matches('Z'))
 }
 
-pub fn of_record(record: &SyncableState) -> Value {
-    json!({
-        "state_type": record.state_type.as_str(),
-        "key": record.key,
-        "value": of_value(&record.value),
-        "version": record.version,
-        "source_node": record.source_node.as_str(),
-        "timestamp": moment(record.timestamp),
-    })
+pub(super) fn of_record(record: &SyncableState) -> RecordRow {
+    RecordRow {
+        state_type: record.state_type.as_str().into(),
+        key: record.key.clone(),
+        value: of_value(&record.value),
+        version: record.version,
+        source_node: record.source_node.as_str().into(),
+        timestamp: moment(record.timestamp),
+        ..RecordRow::default()
+    }
 }
 
-pub fn of_event(event: &ClusterEvent) -> Value {
+pub(super) fn of_event(event: &ClusterEvent) -> EventRow {
     let data = match &event.data {
+        EventData::Member { info, cause } => EventSubject::Member { info: plain(info), cause: cause.clone() },
         EventData::State { record, removed } => {
-            json!({ "state": { "record": of_record(record), "removed": removed } })
+            EventSubject::State { record: Box::new(of_record(record)), removed: *removed }
         }
-        other => plain(other),
+        EventData::Zone { zone, nodes } => EventSubject::Zone { zone: zone.clone(), nodes: *nodes },
+        other => EventSubject::Other(plain(other)),
     };
-    json!({
-        "kind": event.kind.as_str(),
-        "node_id": event.node_id.as_ref().map(NodeId::as_str),
-        "timestamp": moment(event.timestamp),
-        "text": event.to_string(),
-        "data": data,
-    })
+    EventRow {
+        kind: event.kind.as_str().into(),
+        timestamp: moment(event.timestamp),
+        text: event.to_string(),
+        detail: EventDetail::Cluster { node_id: event.node_id.clone(), data },
+    }
 }
 
-pub fn of_change(change: &StateChange) -> Value {
+pub(super) fn of_change(change: &StateChange) -> RecordChange {
     match change {
         StateChange::Put { new, old } => {
-            json!({ "kind": "put", "record": of_record(new), "old": old.as_ref().map(of_record) })
+            RecordChange::Put { record: of_record(new), old: old.as_ref().map(of_record).map(Box::new) }
         }
-        StateChange::Removed { old } => json!({ "kind": "removed", "record": of_record(old) }),
-        StateChange::Expired { old } => json!({ "kind": "expired", "record": of_record(old) }),
-        StateChange::Lagged { missed } => json!({ "kind": "lagged", "missed": missed }),
+        StateChange::Removed { old } => RecordChange::Removed { record: of_record(old) },
+        StateChange::Expired { old } => RecordChange::Expired { record: of_record(old) },
+        StateChange::Lagged { missed } => RecordChange::Lagged { missed: *missed },
     }
 }
 

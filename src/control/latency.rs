@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use serde_json::{Value, json};
+use serde_json::Map;
 
-use super::{Service, json::millis};
+use super::{Service, json::millis, node_answers::LatencyRow};
 use crate::{ClusterEvent, Error, EventData, EventKind, NodeId, util::sync::lock};
 
 /// Samples kept, across all writers.
@@ -52,22 +52,31 @@ impl Latencies {
     }
 
     /// Each writer's sample count, median and 99th percentile.
-    pub(super) fn to_json(&self) -> Vec<Value> {
+    pub(super) fn rows(&self) -> Vec<LatencyRow> {
         let mut writers: BTreeMap<NodeId, Vec<Duration>> = BTreeMap::new();
         for (writer, took) in lock(&self.0).iter() {
             writers.entry(writer.clone()).or_default().push(*took);
         }
-        let row = |(writer, mut spans): (NodeId, Vec<Duration>)| {
-            spans.sort_unstable();
-            let within = |percent: usize| millis(spans[(spans.len() * percent).div_ceil(100) - 1]);
-            json!({ "node_id": writer.as_str(), "changes": spans.len(), "median": within(50), "p99": within(99) })
-        };
-        writers.into_iter().map(row).collect()
+        writers.into_iter().map(|(writer, spans)| row(&writer, spans)).collect()
+    }
+}
+
+fn row(writer: &NodeId, mut spans: Vec<Duration>) -> LatencyRow {
+    spans.sort_unstable();
+    let percentile = |percent: usize| millis(spans[(spans.len() * percent).div_ceil(100) - 1]);
+    LatencyRow {
+        node_id: writer.as_str().into(),
+        changes: spans.len(),
+        median: Some(percentile(50)),
+        p99: Some(percentile(99)),
+        rest: Map::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -78,7 +87,7 @@ mod tests {
         last.extend((1..=200).rev().map(|ms| (name("b"), Duration::from_millis(ms))));
         last.push_back((name("a"), Duration::from_millis(7)));
         drop(last);
-        let row = latencies.to_json();
+        let row = json!(latencies.rows());
         assert_eq!(row[0], json!({ "node_id": "a", "changes": 1, "median": 7, "p99": 7 }));
         assert_eq!(row[1], json!({ "node_id": "b", "changes": 200, "median": 100, "p99": 198 }));
     }

@@ -31,6 +31,8 @@ mod client;
 mod declared;
 mod drains;
 mod entries;
+#[allow(missing_docs, reason = "docs/agent.md describes the events")]
+mod events;
 mod floor;
 mod history;
 mod journal;
@@ -38,6 +40,8 @@ mod journal;
 pub mod json;
 mod latency;
 mod limits;
+#[allow(missing_docs, reason = "docs/agent.md describes the answers")]
+mod node_answers;
 mod open;
 mod path_lock;
 mod plan;
@@ -61,7 +65,6 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, watch},
@@ -72,9 +75,11 @@ use tokio::{
 use self::{
     answers::{BackendList, BalancerList, BalancerRow, LimitList, Summary},
     balancers::PoolCache,
+    events::EventRow,
     history::History,
     journal::Journal,
     latency::Latencies,
+    node_answers::LatencyRow,
     open::OpenCache,
 };
 #[doc(hidden)]
@@ -399,13 +404,13 @@ impl Service {
 
     /// Replication latency per writer.
     #[must_use]
-    pub fn latencies(&self) -> Vec<Value> {
-        self.shared.latencies.to_json()
+    pub fn latencies(&self) -> Vec<LatencyRow> {
+        self.shared.latencies.rows()
     }
 
     /// Returns the total number of events, and the retained events that follow the first `place`.
     #[must_use]
-    pub fn events_from(&self, place: usize) -> (usize, Vec<Value>) {
+    pub fn events_from(&self, place: usize) -> (usize, Vec<EventRow>) {
         self.shared.control.history.after(place)
     }
 

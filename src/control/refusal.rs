@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{client::failure, declared::DeclaredMistake};
+use super::declared::DeclaredMistake;
 use crate::{
     Error, NodeId,
     lb::PoolMargin,
@@ -36,6 +36,35 @@ pub(super) enum Refusal {
         margins: Vec<PoolMargin>,
         has_additions: bool,
     },
+}
+
+/// The answer to a refused request.
+#[derive(Serialize)]
+struct RefusalAnswer<'a> {
+    ok: bool,
+    error: &'a str,
+    #[serde(flatten)]
+    details: Option<Details<'a>>,
+}
+
+/// The fields by which programs tell the refusals apart.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Mistake { mistake: &'a DeclaredMistake },
+    Unknown { unknown: &'a str, near: Option<&'a str> },
+    Ambiguous { choices: &'a [String] },
+    Unanswered { choices: &'a [String], silent: &'a BTreeSet<NodeId> },
+    Floor { margins: &'a [PoolMargin] },
+}
+
+/// The answer to a request that has failed for a reason without details.
+pub(super) fn failure(fault: &str) -> Value {
+    json!(RefusalAnswer { ok: false, error: fault, details: None })
+}
+
+fn detailed(error: &str, details: Details<'_>) -> Value {
+    json!(RefusalAnswer { ok: false, error, details: Some(details) })
 }
 
 impl From<String> for Refusal {
@@ -74,13 +103,13 @@ impl Refusal {
     pub(super) fn to_json(&self) -> Value {
         match self {
             Self::Fault(fault) => failure(fault),
-            Self::Mistake(mistake) => json!({ "ok": false, "error": mistake.fault, "mistake": mistake }),
+            Self::Mistake(mistake) => detailed(&mistake.fault, Details::Mistake { mistake }),
             Self::Unknown { backend, near, can_force } => {
                 let near_name = near.as_deref().map(shown::bare);
                 let meant = near_name.map(|near| format!("; did you mean {near}?")).unwrap_or_default();
                 let force = if *can_force { " (--force accepts unknown names)" } else { "" };
                 let error = format!("no backend {}{meant}{force}", shown::bare(backend));
-                json!({ "ok": false, "error": error, "unknown": backend, "near": near })
+                detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
             }
             Self::Ambiguous { backend, choices, can_force } => {
                 let force = if *can_force { " (--force means all of them)" } else { "" };
@@ -89,7 +118,7 @@ impl Refusal {
                     shown::bare(backend),
                     listed(choices.iter().map(|choice| shown::bare(choice)))
                 );
-                json!({ "ok": false, "error": error, "choices": choices })
+                detailed(&error, Details::Ambiguous { choices })
             }
             Self::Unanswered(nodes) => {
                 let error = format!(
@@ -97,7 +126,7 @@ impl Refusal {
                      try again (--force gives the order without that answer)",
                     listed(nodes.iter().map(NodeId::as_str))
                 );
-                json!({ "ok": false, "error": error, "choices": [], "silent": nodes })
+                detailed(&error, Details::Unanswered { choices: &[], silent: nodes })
             }
             Self::Floor { backends, margins, has_additions } => {
                 let left = margins.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
@@ -107,8 +136,23 @@ impl Refusal {
                 let error = format!(
                     "without {backends}, {left}; nothing was changed{first} (--below-floor overrides the floor)"
                 );
-                json!({ "ok": false, "error": error, "margins": margins })
+                detailed(&error, Details::Floor { margins })
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_only_the_fields_of_its_kind() {
+        assert_eq!(failure("no").to_string(), r#"{"error":"no","ok":false}"#);
+        let unknown = Refusal::Unknown { backend: "a".into(), near: None, can_force: false };
+        assert_eq!(
+            unknown.to_json().to_string(),
+            r#"{"error":"no backend a","near":null,"ok":false,"unknown":"a"}"#
+        );
     }
 }

@@ -98,8 +98,7 @@ fn described(mut view: BackendView, listing: Listing, is_whole: bool) -> Backend
         authors.insert(field.into(), AuthorPart { who: author.who, given_at: moment(at) });
     }
     let mut row = if is_whole { whole(&view) } else { readable_as(&brief(&view)) };
-    row.since_ago =
-        view.since.and_then(|since| millis(since.elapsed().unwrap_or_default()).as_number().cloned());
+    row.since_ago = view.since.map(|since| millis(since.elapsed().unwrap_or_default()));
     row.pools = view.entry.pools().map(Into::into).collect();
     row.authors = authors;
     if let EntryOwner::Source(source) = listing.owner {
@@ -145,7 +144,7 @@ fn whole(view: &BackendView) -> BackendRow {
         // Records store this time as a number.
         let checked = opinion.health.last_check;
         shown.health.last_check = moment(checked).into();
-        shown.health.checked_ago = millis(checked.elapsed().unwrap_or_default());
+        shown.health.checked_ago = Some(millis(checked.elapsed().unwrap_or_default()));
     }
     row
 }

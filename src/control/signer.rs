@@ -1,14 +1,9 @@
 //! Finds the certificate that signed an order.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 
-use crate::{Cluster, NodeId, StateType, SyncableState};
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct OrderSigner {
-    pub(super) node_id: NodeId,
-    pub(super) serial: String,
-}
+use super::events::OrderSigner;
+use crate::{Cluster, StateType, SyncableState};
 
 impl OrderSigner {
     /// The signer of the record that gives a key this value, or of its tombstone if `value` is `None`.

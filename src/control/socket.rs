@@ -27,9 +27,10 @@ use super::{
     Service,
     access::ClientAccess,
     answer::{self, ClientState},
-    client::{ControlClient, failure, line},
+    client::{ControlClient, line},
     path_lock::PathLock,
     protocol::me,
+    refusal::failure,
 };
 use crate::{Error, driver::for_operator, types::error::OneLine};
 

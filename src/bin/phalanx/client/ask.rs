@@ -1,25 +1,28 @@
 //! One-shot commands: builds the request and turns the agent's answer into a report.
 
 use std::{
-    io::{IsTerminal, Read, stdin, stdout},
+    io::{Read, stdin},
     path::PathBuf,
     time::Duration,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     client::{
         apply, backends, balancers, confirm,
-        connection::{Agent, typed},
+        connection::{Agent, typed, typed_items},
+        happening::dated,
         limits,
         options::{Ask, BackendsCommand, DEFAULT_WAIT, Floor, Which},
         orders,
-        protocol::{FORGETS, LIMIT, REQUEST_LEN_MAX, Request},
-        returning, roles, roll,
+        protocol::{
+            EventList, ExplainAnswer, FORGETS, InfoAnswer, JoinAnswer, LIMIT, MemberList, MemberPart,
+            REQUEST_LEN_MAX, RecordRow, ReloadAnswer, Request, StatsAnswer, TypeList,
+        },
+        records, returning, roles, roll,
         show::{
-            MEMBER, ago, array, clean, counted, counters, happening, has_colours, member, painted, plural,
-            report_of, shortened, table, value,
+            MEMBER, clean, counted, counters, has_colours, member, painted, plural, report_of, table, value,
         },
         top,
     },
@@ -33,8 +36,8 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
     if let Ask::Forget { node } = ask {
         agent.check_write(FORGETS).await?;
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
-        let (_, known) = agent.ask(&Request::Explain { node: node.clone() }).await?;
-        if known["explanation"].is_null() {
+        let known: ExplainAnswer = agent.ask_for(&Request::Explain { node: node.clone() }).await?;
+        if known.explanation.is_null() {
             return Ok(unknown(node));
         }
         // An agent of an earlier release refuses `who`. Any other refusal shows again.
@@ -210,44 +213,36 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
 pub(super) fn report(
     ask: &Ask,
     items: Vec<Value>,
-    mut answer: Value,
+    answer: Value,
     before: Option<&Value>,
     json: bool,
 ) -> Result<Report, Failure> {
     Ok(match ask {
         Ask::Balancers { .. } => balancers::list(&typed(answer)?),
-        Ask::Members { .. } | Ask::Top { .. } => members(answer["members"].take()),
-        Ask::Info => info(answer["info"].take()),
-        Ask::Stats { .. } => stats(answer["stats"].take(), before),
-        Ask::Get { state_type, key, .. } => records(state_type, key.as_deref(), items, &answer, json),
-        Ask::Keys { state_type: None, .. } => types(answer["types"].take()),
+        Ask::Members { .. } | Ask::Top { .. } => members(typed(answer)?)?,
+        Ask::Info => info(&typed(answer)?),
+        Ask::Stats { .. } => stats(typed(answer)?, before),
+        Ask::Get { state_type, key, .. } => {
+            let rows: Vec<RecordRow> = typed_items(items)?;
+            records::list(state_type, key.as_deref(), &rows, &typed(answer)?, json)
+        }
+        Ask::Keys { state_type: None, .. } => records::types(&typed::<TypeList>(answer)?.types),
         Ask::Keys { state_type: Some(state_type), .. } => {
-            let report =
-                Report::new(amount(items.len(), "key", state_type, &answer)).lines(items.iter().map(value));
-            report.field("keys", items).field("more", answer["more"].take())
+            records::keys(state_type, typed_items(items)?, &typed(answer)?)
         }
-        Ask::Set { state_type, key, .. } => written(&clean(&format!("{state_type}/{key}")), answer),
+        Ask::Set { state_type, key, .. } => {
+            records::written(&clean(&format!("{state_type}/{key}")), &typed(answer)?)
+        }
         Ask::Remove { state_type, key } => {
-            match (clean(&format!("{state_type}/{key}")), answer["removed"].take()) {
-                (record, Value::Null) => orders::unless_stale(
-                    Report::new(format!("{record}: there is no such record")).no(),
-                    answer["current"] != false,
-                ),
-                (record, removed) => Report::new(format!("removed {record}")).field("removed", removed),
-            }
+            records::removed(&clean(&format!("{state_type}/{key}")), &typed(answer)?)
         }
-        Ask::Explain { node } => explained(node, answer),
+        Ask::Explain { node } => explained(node, typed(answer)?),
         Ask::Forget { node } => Report::new(format!("{node} is forgotten")),
-        Ask::Join { addresses } => {
-            let answered = answer["answered"].as_u64().unwrap_or_default();
-            let report = Report::new(format!("{answered} of {} answered", addresses.len()));
-            let report = report.field("answered", answered);
-            if answered == 0 { report.next("see the agent's log for the reason").no() } else { report }
-        }
+        Ask::Join { addresses } => joined(addresses.len(), &typed(answer)?),
         Ask::Leave => Report::new("the node has left, and its agent ends"),
-        Ask::Reload => reloaded(answer),
+        Ask::Reload => reloaded(&typed(answer)?),
         Ask::Watch { .. } | Ask::Roll(_) => Report::new("it is shown as it happens"),
-        Ask::Events { .. } => events(answer["events"].take()),
+        Ask::Events { .. } => events(typed(answer)?),
         Ask::Backends { about: None, .. } => backends::list(&typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => backends::one(typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => orders::removed(&typed(answer)?),
@@ -271,140 +266,78 @@ fn unknown(node: &str) -> Report {
     Report::new(format!("{}: no node of that name is known", clean(node))).no()
 }
 
-fn events(events: Value) -> Report {
-    let all = array(&events);
-    let report = Report::new(format!("{} remembered", plural(all.len(), "event")));
-    let dated = |event: &Value| {
-        let date = event["timestamp"].as_str().and_then(|moment| moment.get(..10));
-        format!("{} {}", date.unwrap_or_default(), happening(event))
-    };
-    report.lines(all.iter().map(dated)).field("events", events)
+fn events(answer: EventList<Value>) -> Report {
+    let events = answer.events;
+    let report = Report::new(format!("{} remembered", plural(events.len(), "event")));
+    report.lines(events.iter().map(dated)).field("events", events)
 }
 
-fn explained(node: &str, mut answer: Value) -> Report {
-    let Some(text) = answer["text"].as_str() else { return unknown(node) };
-    report_of(text.lines().map(Into::into)).field("explanation", answer["explanation"].take())
+fn explained(node: &str, answer: ExplainAnswer) -> Report {
+    let Some(text) = answer.text else { return unknown(node) };
+    report_of(text.lines().map(Into::into)).field("explanation", answer.explanation)
 }
 
-fn members(members: Value) -> Report {
-    let all = array(&members);
+/// The JSON has the members as they were sent, without defaults for the fields that an older agent lacks.
+fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
+    let all: Vec<MemberPart> = typed_items(answer.members.clone())?;
     let mut lines = table(&MEMBER, all.iter().map(member)).into_iter();
     let mut report = Report::new(counted(&all.iter())).line(lines.next().unwrap_or_default());
     let colours = has_colours();
     for (member, line) in all.iter().zip(lines) {
-        report = report.line(painted(member["status"].as_str().unwrap_or_default(), &line, colours));
+        report = report.line(painted(&member.status, &line, colours));
     }
-    report.field("members", members)
+    Ok(report.field("members", answer.members))
 }
 
-fn info(info: Value) -> Report {
-    let mut report = Report::new(format!("{}: {}", value(&info["node_id"]), value(&info["status"])));
-    for (name, shown) in info.as_object().into_iter().flatten().filter(|(_, shown)| !shown.is_null()) {
+/// Lists every field, also those that only a newer agent knows.
+fn info(answer: &InfoAnswer) -> Report {
+    let mut report = Report::new(clean(&format!("{}: {}", answer.info.node_id, answer.info.status)));
+    let fields = json!(answer.info);
+    for (name, shown) in fields.as_object().into_iter().flatten().filter(|(_, shown)| !shown.is_null()) {
         report = report.line(format!("  {:<16} {}", name.replace('_', " "), value(shown)));
     }
-    report.field("info", info)
+    report.field("info", fields)
 }
 
-fn stats(stats: Value, before: Option<&Value>) -> Report {
+fn stats(answer: StatsAnswer, before: Option<&Value>) -> Report {
+    let stats = answer.stats;
     let report = Report::new(format!("what {} counts", value(&stats["membership"]["node_id"])));
     report.lines(counters(&stats, before)).field("stats", stats)
 }
 
-fn types(types: Value) -> Report {
-    let all = array(&types);
-    let rows = all.iter().map(|one| {
-        let of = if one["per_node"] == true { "each node" } else { "all" };
-        [value(&one["state_type"]), one["records"].to_string(), of.into()]
-    });
-    let lines = if all.is_empty() { Vec::new() } else { table(&["TYPE", "RECORDS", "OF"], rows) };
-    Report::new(format!("{} of state", plural(all.len(), "type"))).lines(lines).field("types", types)
+fn joined(asked: usize, answer: &JoinAnswer) -> Report {
+    let report = Report::new(format!("{} of {asked} answered", answer.answered)).fields(answer);
+    if answer.answered == 0 { report.next("see the agent's log for the reason").no() } else { report }
 }
 
-/// Prints a single shared record as its bare value, for scripts, and anything else as a table.
-fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, answer: &Value, json: bool) -> Report {
-    let report = match (key, items.as_slice()) {
-        (Some(key), []) => Report::new(clean(&format!("{state_type}/{key}: there is no such record"))).no(),
-        (Some(_), [record]) if answer["per_node"] == false => {
-            let shown = &record["value"];
-            // Control characters are replaced only on a terminal.
-            let text = shown.as_str().filter(|_| !stdout().is_terminal());
-            Report::new(text.map_or_else(|| value(shown), str::to_owned))
-        }
-        (_, records) if json || records.is_empty() => {
-            Report::new(amount(records.len(), "record", state_type, answer))
-        }
-        (_, records) => {
-            let rows = records.iter().map(|record| {
-                let key = value(&record["key"]);
-                let by = value(&record["source_node"]);
-                [key, shortened(&record["value"]), by, ago(&record["age"])]
-            });
-            Report::new(amount(records.len(), "record", state_type, answer))
-                .lines(table(&["KEY", "VALUE", "BY", "AGE"], rows))
-        }
-    };
-    report.field("records", items).field("more", answer["more"].clone())
-}
-
-fn written(name: &str, mut answer: Value) -> Report {
-    let record = answer["record"].take();
-    let writer = record["source_node"].clone();
-    let report = Report::new(format!("{name} = {}", value(&record["value"]))).field("record", record);
-    let report = report.warning(answer["warning"].as_str().map(clean));
-    let reached = answer["reached"].take();
-    let missing = answer["missing"].take();
-    let silent = answer["silent"].take();
-    let (Some(known), Some(unknown)) = (reached.as_array(), missing.as_array()) else { return report };
-    let mut report = report.line(format!("  known to {}", plural(known.len(), "node")));
-    let second_hand = answer["second_hand"].take();
-    for (node, helper) in second_hand.as_object().into_iter().flatten() {
-        report = report.line(format!("  {} confirmed second-hand, through {}", clean(node), value(helper)));
+fn reloaded(answer: &ReloadAnswer) -> Report {
+    let indented = |change: &String| format!("  {}", clean(change));
+    let text = if answer.changes.is_empty() { "nothing new was taken over" } else { "taken over:" };
+    let mut report = Report::new(text).lines(answer.changes.iter().map(indented));
+    if !answer.needs_restart.is_empty() {
+        report = report
+            .line("not before the agent starts again:")
+            .lines(answer.needs_restart.iter().map(indented));
     }
-    // Older agents do not send `silent`.
-    let is_silent = |node: &&Value| array(&silent).contains(node);
-    let (mut mute, lacking): (Vec<_>, Vec<_>) = unknown.iter().partition(is_silent);
-    let names = |of: Vec<&Value>| of.into_iter().map(value).collect::<Vec<_>>().join(", ");
-    if !lacking.is_empty() {
-        report = report.line(format!("  not yet to {}", names(lacking))).no();
-    }
-    if let Some(at) = mute.iter().position(|node| **node == writer) {
-        let own = value(mute.remove(at));
-        report = report.line(format!("  {own} has it, but has not found its cluster yet")).no();
-    }
-    if !mute.is_empty() {
-        report = report.line(format!("  no answer from {}, which may have it", names(mute))).no();
-    }
-    report
-        .field("reached", reached)
-        .field("missing", missing)
-        .field("silent", silent)
-        .field("second_hand", second_hand)
-}
-
-fn reloaded(mut answer: Value) -> Report {
-    let changes = answer["changes"].take();
-    let waiting = answer["needs_restart"].take();
-    let lines = |of: &Value| array(of).iter().map(|one| format!("  {}", value(one))).collect();
-    let (taken, kept): (Vec<_>, Vec<_>) = (lines(&changes), lines(&waiting));
-    let text = if taken.is_empty() { "nothing new was taken over" } else { "taken over:" };
-    let mut report = Report::new(text).lines(taken);
-    if !kept.is_empty() {
-        report = report.line("not before the agent starts again:").lines(kept);
-    }
-    report.field("changes", changes).field("needs_restart", waiting)
-}
-
-/// A heading such as `3 keys of drain`, which notes truncation.
-fn amount(count: usize, what: &str, state_type: &str, answer: &Value) -> String {
-    let more = if answer["more"] == true { ", and more (--limit)" } else { "" };
-    format!("{} of {}{more}", plural(count, what), clean(state_type))
+    report.fields(answer)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+
+    #[test]
+    fn json_output_keeps_unknown_fields_and_words_and_adds_none_to_a_member() {
+        let members = json!([{ "node_id": "a", "status": "novel", "novel": 1 }]);
+        let answer = json!({ "members": members, "summary": { "level": "novel", "text": "" } });
+        let top = Ask::Top { filter: String::new() };
+        let shown = report(&top, Vec::new(), answer, None, true).ok().unwrap();
+        assert_eq!(shown.into_json("top")["members"], members);
+
+        let answer = json!({ "info": { "node_id": "a", "novel": 1 } });
+        let shown = report(&Ask::Info, Vec::new(), answer, None, true).ok().unwrap();
+        assert_eq!(shown.into_json("info")["info"]["novel"], 1);
+    }
 
     #[test]
     fn records_are_a_table_for_people_only() {

@@ -1,7 +1,7 @@
 //! Formats the list of backends, and one backend in detail.
 
 use phalanx::lb::{Backend, BackendState, external::UnusedCause};
-use serde_json::json;
+use serde_json::{Number, json};
 
 use crate::{
     client::{
@@ -95,7 +95,7 @@ fn row(one: &BackendRow) -> [String; 10] {
     let cells = [
         Some(one.name.clone()),
         Some(one.state.to_string()),
-        one.since_ago.clone().map(|millis| ago(&millis.into())),
+        one.since_ago.as_ref().map(|millis| ago(Some(millis))),
         Some(one.health.verdict.clone()).filter(|verdict| verdict != "unknown"),
         address,
         weight.map(|weight| weight.to_string()),
@@ -198,7 +198,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
     let since = shown
         .since
         .as_ref()
-        .map(|since| format!("  since     {since} ({} ago)", ago(&json!(shown.since_ago))));
+        .map(|since| format!("  since     {since} ({} ago)", ago(shown.since_ago.as_ref())));
     let mut lines = vec![format!("{} is {}{}", shown.name, shown.state, said(&shown.why))];
     lines.extend(since);
     lines.extend(entry_fields(&shown.entry).map(|(name, value)| format!("  {name:<9} {value}")));
@@ -213,7 +213,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         let health = &opinion.health;
         lines.push(format!(
             "  {node} reported {} ago that it is {}{}",
-            ago(&health.checked_ago),
+            ago(health.checked_ago.as_ref()),
             health.status,
             said(&health.reason)
         ));
@@ -223,7 +223,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         let by = if drain.who.is_empty() { String::new() } else { format!(" by {}", drain.who) };
         let limit = drain
             .deadline
-            .map(|limit| format!(" for {}", ago(&json!(limit.as_secs_f64() * 1_000.0))))
+            .map(|limit| format!(" for {}", ago(Number::from_f64(limit.as_secs_f64() * 1_000.0).as_ref())))
             .unwrap_or_default();
         let node = &order.given_through;
         lines.push(format!(

@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use serde::de::DeserializeOwned;
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -45,6 +48,11 @@ pub(super) fn typed<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
     })
 }
 
+/// Reads each item of an answer as its type.
+pub(super) fn typed_items<T: DeserializeOwned>(items: Vec<Value>) -> Result<Vec<T>, Failure> {
+    items.into_iter().map(typed).collect()
+}
+
 impl Agent {
     /// Connects to `socket`, or to the first default path that works, and checks that the agent answers.
     /// The kernel also accepts connections for a stopped process; a separate request detects that within seconds
@@ -53,7 +61,10 @@ impl Agent {
         let (mut agent, place) = Self::open(socket).await?;
         let process = agent.stream.get_ref().peer_cred().ok().and_then(|peer| peer.pid());
         if let Ok(greeting) = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await {
-            return greeting.map(|(_, end)| Self { is_older: end.get("version").is_none(), ..agent });
+            // Every command greets, so none may depend on the shape of the latencies.
+            let (_, end) = greeting?;
+            agent.is_older = end.get("version").is_none();
+            return Ok(agent);
         }
         let shown = place.display();
         let seconds = GREETING_WITHIN.as_secs();
@@ -177,22 +188,37 @@ impl Agent {
         if let Some(item) = answer.get_mut("item") {
             return Ok(AnswerLine::Item(item.take()));
         }
-        // Only the caller can name the line of a mistake.
-        match answer.get("error").and_then(Value::as_str).filter(|_| answer.get("mistake").is_none()) {
-            // An unknown backend has exit code 1, like an unknown node or record, and so have an ambiguous one and a refusal
-            // by the floor.
-            Some(error)
-                if ["unknown", "choices", "margins"].iter().any(|field| answer.get(field).is_some()) =>
-            {
-                Err(Failure::no(error))
-            }
-            // Older agents have no code for this, but their text cannot change any more.
-            Some(error) if error.starts_with("no request: unknown ") => Err(Failure::new(
-                "the agent is older than this command and does not know it; upgrade the agent, or ask another",
-            )),
-            Some(error) => Err(Failure::new(error)),
-            None => Ok(AnswerLine::End(answer)),
+        match RefusalLine::deserialize(&answer) {
+            // Only the caller can name the line of a mistake.
+            Ok(refusal) if refusal.mistake.is_none() => Err(refusal.into_failure()),
+            _ => Ok(AnswerLine::End(answer)),
         }
+    }
+}
+
+/// The answer to a refused request. Its details only tell its kind, so their contents are not read.
+#[derive(Deserialize)]
+struct RefusalLine {
+    error: String,
+    mistake: Option<IgnoredAny>,
+    unknown: Option<IgnoredAny>,
+    choices: Option<IgnoredAny>,
+    margins: Option<IgnoredAny>,
+}
+
+impl RefusalLine {
+    fn into_failure(self) -> Failure {
+        // An unknown or ambiguous backend and a refusal by the floor have exit code 1, like an unknown node or record.
+        if self.unknown.is_some() || self.choices.is_some() || self.margins.is_some() {
+            return Failure::no(self.error);
+        }
+        // Older agents have no code for this, but their text cannot change any more.
+        if self.error.starts_with("no request: unknown ") {
+            return Failure::new(
+                "the agent is older than this command and does not know it; upgrade the agent, or ask another",
+            );
+        }
+        Failure::new(self.error)
     }
 }
 

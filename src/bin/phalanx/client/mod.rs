@@ -6,10 +6,12 @@ mod backends;
 mod balancers;
 mod confirm;
 mod connection;
+mod happening;
 mod limits;
 pub(crate) mod list_file;
 pub(crate) mod options;
 mod orders;
+mod records;
 mod returning;
 mod roles;
 mod roll;
@@ -30,7 +32,11 @@ pub(crate) use phalanx::control::json;
 pub(crate) use phalanx::control::protocol;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{connection::Agent, options::Ask, protocol::Request};
+use self::{
+    connection::Agent,
+    options::Ask,
+    protocol::{InfoAnswer, Request},
+};
 use crate::report::Failure;
 
 pub(crate) fn run(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
@@ -47,7 +53,8 @@ pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
     };
     let file = runtime.block_on(async {
         let mut agent = Agent::connect(Some(socket.into())).await.ok()?;
-        Some(agent.ask(&Request::Info {}).await.ok()?.1["info"]["config"].as_str()?.to_owned())
+        let answer: InfoAnswer = agent.ask_for(&Request::Info {}).await.ok()?;
+        answer.info.config
     });
     let same = |one: &Path, other: &Path| Some(one.canonicalize().ok()? == other.canonicalize().ok()?);
     file.is_some_and(|file| same(Path::new(&file), config) == Some(true))

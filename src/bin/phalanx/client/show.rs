@@ -5,10 +5,10 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
+use serde_json::{Number, Value};
 use unicode_width::UnicodeWidthChar;
 
-use crate::report::Report;
+use crate::{client::protocol::MemberPart, report::Report};
 
 /// Maximum width of a value in a table. Names are never cut, because people copy them.
 const VALUE_COLUMNS_MAX: usize = 64;
@@ -66,11 +66,6 @@ pub(super) fn value(value: &Value) -> String {
     value.as_str().map_or_else(|| clean(&value.to_string()), clean)
 }
 
-/// The items of a JSON array, or none for any other value.
-pub(super) fn array(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// The lines of a header and its rows, in aligned columns.
 pub(super) fn table<R: IntoIterator<Item = String>>(
     heads: &[&str],
@@ -95,32 +90,40 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
 
 pub(super) const MEMBER: [&str; 8] = ["NODE", "STATUS", "ZONE", "ADDRESS", "RTT", "SEEN", "PROBE", "TAGS"];
 
-pub(super) fn member(member: &Value) -> [String; 8] {
-    let text = |name: &str| member[name].as_str().unwrap_or("-").to_owned();
-    let tags = member["tags"].as_object().into_iter().flatten();
-    let tags: Vec<_> =
-        tags.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
-    let is_self = member["is_self"] == true;
-    let rtt = match member["reached_through"].as_str() {
-        _ if is_self => "self".into(),
-        Some(helper) => format!("via {helper}"),
-        None => rtt(&member["rtt"]),
-    };
-    let seen = if is_self { "now".into() } else { ago(&member["seen_ago"]) };
-    let probe = match member["last_probe"]["outcome"].as_str() {
-        Some(outcome) => format!("{outcome} {}", ago(&member["probed_ago"])),
+pub(super) fn member(member: &MemberPart) -> [String; 8] {
+    let zone = member.zone.clone().unwrap_or_else(|| "-".into());
+    let seen = if member.is_self { "now".into() } else { ago(member.seen_ago.as_ref()) };
+    let probe = match &member.last_probe {
+        Some(probe) => format!("{} {}", probe.outcome, ago(member.probed_ago.as_ref())),
         None => "-".into(),
     };
-    [text("node_id"), text("status"), text("zone"), text("address"), rtt, seen, probe, tags.join(",")]
+    let tags: Vec<_> = member.tags.iter().map(|(key, text)| format!("{key}={text}")).collect();
+    [
+        member.node_id.clone(),
+        member.status.clone(),
+        zone,
+        member.address.clone(),
+        rtt(member),
+        seen,
+        probe,
+        tags.join(","),
+    ]
 }
 
-fn rtt(millis: &Value) -> String {
-    millis.as_f64().map_or_else(|| "-".into(), |millis| format!("{millis:.2} ms"))
+fn rtt(member: &MemberPart) -> String {
+    if member.is_self {
+        return "self".into();
+    }
+    if let Some(helper) = &member.reached_through {
+        return format!("via {helper}");
+    }
+    let millis = member.rtt.as_ref().and_then(Number::as_f64);
+    millis.map_or_else(|| "-".into(), |millis| format!("{millis:.2} ms"))
 }
 
 /// How long ago something was, roughly.
-pub(super) fn ago(millis: &Value) -> String {
-    let seconds = millis.as_f64().unwrap_or_default() / 1_000.0;
+pub(super) fn ago(millis: Option<&Number>) -> String {
+    let seconds = millis.and_then(Number::as_f64).unwrap_or_default() / 1_000.0;
     match seconds {
         ..10.0 => format!("{seconds:.1} s"),
         ..120.0 => format!("{seconds:.0} s"),
@@ -140,8 +143,8 @@ pub(super) fn span(time: Duration) -> String {
 }
 
 /// Formats a replication latency. Timestamps have millisecond resolution.
-pub(super) fn latency(millis: &Value) -> String {
-    match millis.as_f64().unwrap_or_default() {
+pub(super) fn latency(millis: Option<&Number>) -> String {
+    match millis.and_then(Number::as_f64).unwrap_or_default() {
         ..1.0 => "< 1 ms".into(),
         few @ ..1_000.0 => format!("{few:.0} ms"),
         _ => ago(millis),
@@ -182,8 +185,8 @@ pub(super) fn painted(status: &str, line: &str, has_colours: bool) -> String {
 }
 
 /// How many nodes have each status: `3 alive, 1 dead`.
-pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a Value> + Clone)) -> String {
-    let count = |status: &str| members.clone().filter(|member| member["status"] == status).count();
+pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a MemberPart> + Clone)) -> String {
+    let count = |status: &str| members.clone().filter(|member| member.status == status).count();
     let counts = ["alive", "suspect", "dead", "left"].map(|status| (status, count(status)));
     let counts: Vec<_> = counts
         .iter()
@@ -205,63 +208,6 @@ pub(super) fn plural(count: usize, what: &str) -> String {
 
 pub(super) fn no_answer_for(silent: Duration) -> String {
     format!("The agent has not answered for {} s; this view is out of date.", silent.as_secs())
-}
-
-/// An event or a change of a record, on one line: `21:03:12  node-join lb-2 at …`.
-pub(super) fn happening(item: &Value) -> String {
-    let record = &item["record"];
-    let clock = |stamped: &Value| match stamped["timestamp"].as_str() {
-        Some(moment) => moment.get(11..19).unwrap_or(moment).to_owned(),
-        None => "        ".into(),
-    };
-    let of_record = |record: &Value| {
-        let name = |field: &str| clean(record[field].as_str().unwrap_or_default());
-        format!(
-            "{}/{} = {}  by {}",
-            name("state_type"),
-            name("key"),
-            value(&record["value"]),
-            name("source_node")
-        )
-    };
-    if !record.is_null() {
-        return format!(
-            "{}  {:<7}  {}",
-            clock(record),
-            item["kind"].as_str().unwrap_or_default(),
-            of_record(record)
-        );
-    }
-    let changed = &item["data"]["state"];
-    if !changed.is_null() {
-        let what = if changed["removed"] == true { "removed" } else { "put" };
-        return format!("{}  {what:<7}  {}", clock(item), of_record(&changed["record"]));
-    }
-    if let Some(backend) = backend_change(item) {
-        return format!("{}  {backend}", clock(item));
-    }
-    match (&item["text"], &item["missed"]) {
-        (Value::String(text), _) => format!("{}  {}", clock(item), clean(text)),
-        (_, missed) => {
-            format!("{}  lagged: {missed} changes missed; all current records follow", clock(item))
-        }
-    }
-}
-
-/// An item of a watch of backends.
-fn backend_change(item: &Value) -> Option<String> {
-    let backend = &item["backend"];
-    let text = |of: &Value| clean(of.as_str().unwrap_or_default());
-    match item["kind"].as_str()? {
-        "backend" if backend.is_object() => {
-            let why = text(&backend["why"]);
-            let colon = if why.is_empty() { "" } else { ": " };
-            Some(format!("{} is {}{colon}{why}", text(&backend["name"]), text(&backend["state"])))
-        }
-        "gone" => Some(format!("{} is no longer known", text(&backend["name"]))),
-        "complete" => Some(format!("complete; backends: {}", item["backends"])),
-        _ => None,
-    }
 }
 
 /// A table of the non-zero counters by path, with their increase since `before`.
@@ -298,13 +244,10 @@ mod tests {
     #[test]
     fn control_characters_from_peers_are_replaced() {
         let nasty = json!({ "node_id": "lb-1", "zone": "a\x1b[2Jb", "tags": { "k\n": "\r" } });
-        let table = table(&MEMBER, [member(&nasty)]);
-        let event = json!({ "text": "x\x07", "timestamp": "2026-01-02T03:04:05.678Z" });
-        let put = json!({ "kind": "put", "record": { "key": "\x1b]0;", "value": "\x1b" } });
-        for text in [table.concat(), happening(&event), happening(&put), value(&json!(["\x1b"]))] {
+        let table = table(&MEMBER, [member(&serde_json::from_value(nasty).unwrap())]);
+        for text in [table.concat(), value(&json!(["\x1b"]))] {
             assert!(!text.chars().any(char::is_control), "{text:?}");
         }
-        assert_eq!(happening(&event), "03:04:05  x\u{fffd}");
     }
 
     #[test]
@@ -340,7 +283,7 @@ mod tests {
         for (millis, text) in
             [(0, "0.0 s"), (9_400, "9.4 s"), (90_000, "90 s"), (600_000, "10 min"), (86_400_000, "24 h")]
         {
-            assert_eq!(ago(&json!(millis)), text);
+            assert_eq!(ago(Some(&Number::from(millis))), text);
         }
     }
 

@@ -15,12 +15,17 @@ use tokio::{sync::mpsc, time::interval};
 use crate::{
     client::{
         backends, balancers,
-        connection::{Agent, AnswerLine, GREETING_WITHIN},
-        protocol::{BackendList, BackendRow, BalancerList, BalancerRow, Request, Summary},
+        connection::{Agent, AnswerLine, GREETING_WITHIN, typed_items},
+        happening::happening,
+        protocol::{
+            BackendList, BackendRow, BalancerList, BalancerRow, EventList, InfoAnswer, LatencyList,
+            LatencyRow, MemberList, MemberPart, NodeDescription, RecordRow, Request, Summary, TypeList,
+            TypeRow,
+        },
         screen::Screen,
         show::{
-            MEMBER, ago, array, clean, counted, happening, has_colours, latency, member, no_answer_for,
-            painted, plural, shortened, table, value, worst_first, wrapped,
+            MEMBER, ago, clean, counted, has_colours, latency, member, no_answer_for, painted, plural,
+            shortened, table, worst_first, wrapped,
         },
         stop_signal,
     },
@@ -29,7 +34,7 @@ use crate::{
 
 const EVERY: Duration = Duration::from_secs(1);
 /// Listing records scans the whole table, so its interval grows by a second for each this many records.
-const RECORDS_PER_POLL: u64 = 100_000;
+const RECORDS_PER_POLL: usize = 100_000;
 /// Events kept, and records read per type: more than a terminal has rows.
 const ROWS_MAX: usize = 256;
 /// The number of sections below the nodes, and the rows reserved for the first.
@@ -55,7 +60,7 @@ const OF_BACKENDS: [&str; 12] = [
 const KEYS: &str = "Tab: next section   /: filter   q: quit";
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {
-    let info = Agent::connect(socket.clone()).await?.ask(&Request::Info {}).await?.1["info"].take();
+    let InfoAnswer { info, .. } = Agent::connect(socket.clone()).await?.ask_for(&Request::Info {}).await?;
     let mut asked = Agent::connect_patiently(socket.clone()).await?;
     // An agent of 0.1.0 keeps no history, so its events are followed from here on.
     let mut watch = None;
@@ -105,13 +110,21 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
 pub(super) struct TopSnapshot {
     summary: Option<Summary>,
     #[serde(skip)]
-    members: Vec<Value>,
+    members: Vec<MemberPart>,
     pub(super) backends: Vec<BackendRow>,
     pub(super) balancers: Vec<BalancerRow>,
     events: Vec<Value>,
-    latencies: Vec<Value>,
+    latencies: Vec<LatencyRow>,
     /// `None` if this poll skipped the records.
-    state: Option<Vec<Value>>,
+    state: Option<Vec<TypeRecords>>,
+}
+
+/// A type of state with the first of its records.
+#[derive(Serialize)]
+struct TypeRecords {
+    #[serde(flatten)]
+    row: TypeRow,
+    items: Vec<RecordRow>,
 }
 
 /// Polls the agent until the receiver is dropped or a request fails.
@@ -123,7 +136,7 @@ async fn keep_asking(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot,
         ticks.tick().await;
         let answer = poll(&mut agent, (wait == 0).then_some(ROWS_MAX)).await;
         if let Ok(TopSnapshot { state: Some(state), .. }) = &answer {
-            let records = state.iter().filter_map(|one| one["records"].as_u64()).sum::<u64>();
+            let records = state.iter().map(|one| one.row.records).sum::<usize>();
             wait = 1 + records / RECORDS_PER_POLL;
         }
         let has_failed = answer.is_err();
@@ -140,11 +153,10 @@ pub(super) async fn poll(agent: &mut Agent, records: Option<usize>) -> Result<To
     let BackendList { backends, .. } =
         agent.ask_for(&Request::Backends { backend: None }).await.unwrap_or_default();
     let BalancerList { balancers, .. } = agent.ask_for(&Request::Balancers {}).await.unwrap_or_default();
-    let events = list(agent, Request::Events { limit: ROWS_MAX }, "events").await.unwrap_or_default();
-    let (_, mut answer) = agent.ask(&Request::Members {}).await?;
-    let summary = serde_json::from_value(answer["summary"].take()).ok();
-    let members = rows_of(answer["members"].take());
-    let latencies = list(agent, Request::Latency {}, "latencies").await?;
+    let history = agent.ask_for::<EventList<Value>>(&Request::Events { limit: ROWS_MAX }).await;
+    let events = history.map(|list| list.events).unwrap_or_default();
+    let MemberList { members, summary, .. } = agent.ask_for::<MemberList>(&Request::Members {}).await?;
+    let LatencyList { latencies, .. } = agent.ask_for(&Request::Latency {}).await?;
     let state = if let Some(limit) = records { Some(state(agent, limit).await?) } else { None };
     Ok(TopSnapshot { summary, members, backends, balancers, events, latencies, state })
 }
@@ -164,43 +176,33 @@ fn keys(screen: &Screen) -> mpsc::Receiver<u8> {
     keys
 }
 
-/// The types of state, each with the first of its records as `items`.
-async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<Value>, Failure> {
-    let types = Request::Keys { state_type: None, prefix: String::new(), limit };
-    let mut types = list(agent, types, "types").await?;
-    for one in &mut types {
-        let state_type = one["state_type"].as_str().unwrap_or_default().to_owned();
-        let (mut items, _) = agent.ask(&Request::Get { state_type, key: None, limit }).await?;
-        items.sort_by_cached_key(|record| (value(&record["key"]), value(&record["source_node"])));
-        one["items"] = items.into();
+/// Fetches the types of state, each with up to `limit` records.
+async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Failure> {
+    let request = Request::Keys { state_type: None, prefix: String::new(), limit };
+    let TypeList { types, .. } = agent.ask_for(&request).await?;
+    let mut all = Vec::new();
+    for row in types {
+        let (items, _) =
+            agent.ask(&Request::Get { state_type: row.state_type.clone(), key: None, limit }).await?;
+        let mut items: Vec<RecordRow> = typed_items(items)?;
+        items.sort_by_cached_key(|record| (clean(&record.key), clean(&record.source_node)));
+        all.push(TypeRecords { row, items });
     }
-    Ok(types)
-}
-
-async fn list(agent: &mut Agent, request: Request, field: &str) -> Result<Vec<Value>, Failure> {
-    Ok(rows_of(agent.ask(&request).await?.1[field].take()))
-}
-
-fn rows_of(answer: Value) -> Vec<Value> {
-    if let Value::Array(rows) = answer { rows } else { Vec::new() }
-}
-
-fn items(of: &Value) -> &[Value] {
-    array(&of["items"])
+    Ok(all)
 }
 
 #[derive(Default)]
 struct Picture {
-    info: Value,
+    info: NodeDescription,
     summary: Summary,
-    members: Vec<Value>,
+    members: Vec<MemberPart>,
     backends: Vec<BackendRow>,
     balancers: Vec<BalancerRow>,
     filter: String,
     /// Keys go to the filter.
     is_typing: bool,
-    state: Vec<Value>,
-    latencies: Vec<Value>,
+    state: Vec<TypeRecords>,
+    latencies: Vec<LatencyRow>,
     events: Vec<String>,
     /// The first section below the nodes.
     first: usize,
@@ -238,13 +240,14 @@ impl Picture {
     /// Renders a frame of `size` columns and rows, or everything if there is no terminal.
     fn lines(&self, size: Option<(usize, usize)>, colours: bool) -> Vec<String> {
         let (columns, rows) = size.unwrap_or((usize::MAX, usize::MAX));
-        let name = |field: &str| clean(self.info[field].as_str().unwrap_or("?"));
+        let node = clean(&self.info.node_id);
+        let cluster = clean(self.info.cluster.as_deref().unwrap_or("?"));
         let counted = counted(&self.members.iter());
         let level = self.summary.level.as_str();
         let summary = clean(&self.summary.text);
         let mut lines: Vec<_> =
             wrapped(&summary, columns).iter().map(|line| painted(level, line, colours)).collect();
-        lines.push(format!("{} of cluster {}: {counted}", name("node_id"), name("cluster")));
+        lines.push(format!("{node} of cluster {cluster}: {counted}"));
         lines.extend((self.silent >= GREETING_WITHIN).then(|| no_answer_for(self.silent)));
         lines.extend(wrapped(&zones(&self.members), columns).into_iter().take(rows / PART_ROWS));
         let most = rows.saturating_sub(1); // the last row lists the keys
@@ -348,32 +351,30 @@ impl Picture {
 
     fn state(&self, room: usize) -> Vec<String> {
         // Skip the types that the backend table covers, unless it is empty.
-        let is_shown = |of: &&Value| {
-            self.backends.is_empty() || !OF_BACKENDS.iter().any(|name| of["state_type"] == *name)
+        let is_shown = |of: &&TypeRecords| {
+            self.backends.is_empty() || !OF_BACKENDS.contains(&of.row.state_type.as_str())
         };
         let shown: Vec<_> = self.state.iter().filter(is_shown).collect();
         if shown.is_empty() {
             return vec!["No other state is shared yet.".into()];
         }
-        let cells = shown.iter().copied().flat_map(items).map(|record| {
-            let key = value(&record["key"]);
-            let by = value(&record["source_node"]);
-            [key, by, ago(&record["age"]), shortened(&record["value"])]
+        let cells = shown.iter().flat_map(|of| &of.items).map(|record| {
+            [
+                record.key.clone(),
+                record.source_node.clone(),
+                ago(record.age.as_ref()),
+                shortened(&record.value),
+            ]
         });
         let mut rows = indented(table(&["KEY", "WRITER", "AGE", "VALUE"], cells));
         let mut lines = vec!["State, by type:".into()];
         lines.extend(rows.next());
-        let group = |of: &&Value| {
-            let rows: Vec<_> = rows.by_ref().take(items(of).len()).collect();
-            let count = of["records"].as_u64().and_then(|count| usize::try_from(count).ok());
-            let count = count.unwrap_or_default().max(rows.len());
-            Group {
-                heading: format!("{}: {}", value(&of["state_type"]), plural(count, "record")),
-                rows,
-                count,
-            }
-        };
-        let groups = shown.iter().map(group).collect();
+        let mut groups = Vec::new();
+        for TypeRecords { row, items } in shown {
+            let count = row.records.max(items.len());
+            let heading = format!("{}: {}", clean(&row.state_type), plural(count, "record"));
+            groups.push(Group { heading, rows: rows.by_ref().take(items.len()).collect(), count });
+        }
         lines.extend(shared_out(groups, room.saturating_sub(lines.len())));
         lines
     }
@@ -383,7 +384,12 @@ impl Picture {
             return vec!["Replication latency: no other node has written anything yet.".into()];
         }
         let cells = self.latencies.iter().map(|of| {
-            [value(&of["node_id"]), of["changes"].to_string(), latency(&of["median"]), latency(&of["p99"])]
+            [
+                of.node_id.clone(),
+                of.changes.to_string(),
+                latency(of.median.as_ref()),
+                latency(of.p99.as_ref()),
+            ]
         });
         let rows = indented(table(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"], cells));
         std::iter::once("Replication latency:".into()).chain(rows).collect()
@@ -391,10 +397,10 @@ impl Picture {
 }
 
 /// Each zone's members by status: `zone ams: 9 alive, 1 dead; zone fra: 10 alive`.
-fn zones(members: &[Value]) -> String {
-    let mut zones: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+fn zones(members: &[MemberPart]) -> String {
+    let mut zones: BTreeMap<String, Vec<&MemberPart>> = BTreeMap::new();
     for member in members {
-        let zone = member["zone"].as_str().map_or("no zone".into(), |zone| format!("zone {}", clean(zone)));
+        let zone = member.zone.as_deref().map_or("no zone".into(), |zone| format!("zone {}", clean(zone)));
         zones.entry(zone).or_default().push(member);
     }
     let zones = zones.iter().map(|(zone, members)| format!("{zone}: {}", counted(&members.iter().copied())));
@@ -402,18 +408,18 @@ fn zones(members: &[Value]) -> String {
 }
 
 /// The member table, worst status first, so that healthy nodes are the first to be cut.
-fn nodes(members: &[Value], room: usize, colours: bool) -> Vec<String> {
+fn nodes(members: &[MemberPart], room: usize, colours: bool) -> Vec<String> {
     let mut members: Vec<_> = members.iter().collect();
-    members.sort_by_cached_key(|one| worst_first(&value(&one["status"]), &value(&one["node_id"])));
+    members.sort_by_cached_key(|one| worst_first(&one.status, &one.node_id));
     let heads = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
     let cells = members.iter().map(|one| {
         let [node, status, rest @ ..] = member(one);
-        let since = if one["since_ago"].is_null() { "-".into() } else { ago(&one["since_ago"]) };
+        let since = if one.since_ago.is_none() { "-".into() } else { ago(one.since_ago.as_ref()) };
         [node, status, since].into_iter().chain(rest)
     });
     let mut lines = indented(table(&heads, cells));
     let heading = lines.next().unwrap_or_default();
-    let rows = members.iter().zip(lines).map(|(one, row)| painted(&value(&one["status"]), &row, colours));
+    let rows = members.iter().zip(lines).map(|(one, row)| painted(&one.status, &row, colours));
     shared_out(vec![Group { heading, rows: rows.collect(), count: members.len() }], room)
 }
 
@@ -450,19 +456,25 @@ mod tests {
 
     use super::*;
 
+    fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).unwrap()
+    }
+
     /// Five nodes in two zones, and records of three types.
     fn picture() -> Picture {
         let member = |number: u64| {
             let zone = if number < 3 { "ams" } else { "fra" };
-            json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone })
+            read::<MemberPart>(json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone }))
         };
-        let item = |key: &str| json!({ "key": key, "source_node": "lb-2", "value": "up", "age": 1_000 });
+        let item = |key: &str| {
+            read::<RecordRow>(json!({ "key": key, "source_node": "lb-2", "value": "up", "age": 1_000 }))
+        };
         let of = |name: &str, items: &[&str]| {
             let items: Vec<_> = items.iter().map(|key| item(key)).collect();
-            json!({ "state_type": name, "records": items.len(), "items": items })
+            TypeRecords { row: read(json!({ "state_type": name, "records": items.len() })), items }
         };
         Picture {
-            info: json!({ "node_id": "lb-1", "cluster": "edge" }),
+            info: read(json!({ "node_id": "lb-1", "cluster": "edge" })),
             members: (1..=5).map(member).collect(),
             state: vec![of("notes", &["web-1"]), of("routes", &["web-1", "web-2"]), of("weights", &["pool"])],
             backends: vec![
@@ -471,7 +483,7 @@ mod tests {
                 )
                 .unwrap(),
             ],
-            latencies: vec![json!({ "node_id": "lb-2", "changes": 40, "median": 0, "p99": 12 })],
+            latencies: vec![read(json!({ "node_id": "lb-2", "changes": 40, "median": 0, "p99": 12 }))],
             events: (0..9).map(|number| format!("event {number}")).collect(),
             ..Picture::default()
         }
@@ -526,7 +538,8 @@ mod tests {
                 9..19 => "suspect",
                 _ => "alive",
             };
-            json!({ "node_id": format!("lb-{number}"), "status": status, "zone": "lon", "since_ago": 12_000 })
+            let id = format!("lb-{number}");
+            read::<MemberPart>(json!({ "node_id": id, "status": status, "zone": "lon", "since_ago": 12_000 }))
         };
         let text = "Zone lon does not answer (10 nodes); 1 node dead: lb-30; 2 backends down: web-1, web-2";
         let members = (1..=30).map(member).collect();

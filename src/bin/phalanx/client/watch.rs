@@ -7,16 +7,17 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
+use serde::Deserialize as _;
 
 use crate::{
     client::{
         ask::{report, request},
         connection::{Agent, AnswerLine, GREETING_WITHIN},
+        happening::happening,
         options::Ask,
-        protocol::Request,
+        protocol::{Request, StatsAnswer},
         screen::Screen,
-        show::{happening, no_answer_for},
+        show::no_answer_for,
         stop_signal,
     },
     report::{Failure, is_read},
@@ -81,7 +82,7 @@ pub(super) async fn refresh(
                 }
             }
         };
-        let stats: Value = end["stats"].clone();
+        let stats = StatsAnswer::deserialize(&end).unwrap_or_default().stats;
         let report = report(ask, items, end, before.as_ref(), json)?;
         before = Some(stats);
         let shown = match &mut screen {

@@ -5,8 +5,10 @@ use std::{collections::BTreeMap, future::poll_fn, pin::Pin, sync::Arc, time::Dur
 use futures_core::Stream as _;
 use hyper::{StatusCode, Uri, body::Bytes};
 use phalanx::{
-    ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeStatus, SyncableState, lb::BackendState,
+    ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus, SyncableState,
+    lb::BackendState,
 };
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
@@ -21,7 +23,10 @@ use crate::{
     },
     client::{
         json::{millis, moment, of_value},
-        protocol::{BackendList, BackendRow, BalancerList, SummaryLevel},
+        protocol::{
+            BackendList, BackendRow, BalancerList, EventDetail, EventRow, EventSubject, LimitList,
+            OrderSigner, SummaryLevel,
+        },
     },
 };
 
@@ -130,6 +135,15 @@ async fn send_backends(pieces: &mpsc::Sender<Bytes>, service: &Service) -> Optio
     }
 }
 
+#[derive(Serialize)]
+struct BackendsMessage {
+    #[serde(flatten)]
+    list: BackendList,
+    count: usize,
+    ready: usize,
+    pools: Vec<Value>,
+}
+
 /// The first backends, with counts that cover all of them. Ready backends without a remark are left out first.
 fn backends(mut list: BackendList) -> Value {
     let is_ready = |backend: &BackendRow| backend.state == BackendState::Ready;
@@ -145,11 +159,7 @@ fn backends(mut list: BackendList) -> Value {
     let count = list.backends.len();
     let ready = list.backends.iter().filter(|backend| is_ready(backend)).count();
     list.backends.truncate(BACKENDS_MAX);
-    let mut message = json!(list);
-    message["count"] = count.into();
-    message["ready"] = ready.into();
-    message["pools"] = pools.into();
-    message
+    json!(BackendsMessage { list, count, ready, pools })
 }
 
 /// Counts the backends of each pool. Those without a pool are counted under the name `null`.
@@ -214,10 +224,10 @@ impl PageStream {
                     }
                     waited += 1;
                     if waited > wait {
-                        let view = view(service);
-                        let nodes = view["nodes"].as_array().map_or(0, Vec::len);
+                        let nodes = service.cluster.all_nodes();
+                        let view = view(service, &nodes);
                         waited = 0;
-                        wait = (TICKS_PER_VIEW * (1 + nodes / NODES_PER_VIEW)).min(TICKS_MAX) - 1;
+                        wait = (TICKS_PER_VIEW * (1 + nodes.len() / NODES_PER_VIEW)).min(TICKS_MAX) - 1;
                         self.send_left_out().await?;
                         send(&self.pieces, "view", &view).await?;
                         send(&self.pieces, "limits", &limits(service)).await?;
@@ -259,14 +269,50 @@ async fn send(pieces: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<
     pieces.send(format!("event: {name}\ndata: {data}\n\n").into()).await.ok()
 }
 
-/// Reduces an event to the fields that the page uses.
-fn message(event: &Value) -> Value {
-    let mut message =
-        json!({ "detail": event["data"]["member"]["cause"], "zone": event["data"]["zone"]["zone"] });
-    for field in ["kind", "timestamp", "text", "node_id", "state", "what", "who", "why", "signer"] {
-        message[field] = event[field].clone();
+/// The fields of an event that the page uses.
+#[derive(Default, Serialize)]
+struct EventMessage<'a> {
+    kind: &'a str,
+    timestamp: &'a str,
+    text: &'a str,
+    node_id: Option<&'a NodeId>,
+    /// The cause of a member's status.
+    detail: Option<&'a str>,
+    zone: Option<&'a str>,
+    state: Option<BackendState>,
+    what: Option<&'a str>,
+    who: Option<&'a str>,
+    why: Option<&'a str>,
+    signer: Option<&'a OrderSigner>,
+}
+
+fn message(event: &EventRow) -> Value {
+    let mut message = EventMessage {
+        kind: &event.kind,
+        timestamp: &event.timestamp,
+        text: &event.text,
+        ..EventMessage::default()
+    };
+    match &event.detail {
+        EventDetail::Cluster { node_id, data, .. } => {
+            message.node_id = node_id.as_ref();
+            match data {
+                EventSubject::Member { cause, .. } => message.detail = Some(cause.as_str()),
+                EventSubject::Zone { zone, .. } => message.zone = zone.as_deref(),
+                _ => {}
+            }
+        }
+        EventDetail::Backend { state, .. } => message.state = Some(*state),
+        EventDetail::Order { what, who, why, node_id, signer, .. } => {
+            message.what = Some(what.as_str());
+            message.who = Some(who.as_str());
+            message.why = Some(why.as_str());
+            message.node_id = node_id.as_ref();
+            message.signer = signer.as_ref();
+        }
+        _ => {}
     }
-    message
+    json!(message)
 }
 
 async fn next(events: &mut EventStream) -> Option<ClusterEvent> {
@@ -274,19 +320,39 @@ async fn next(events: &mut EventStream) -> Option<ClusterEvent> {
 }
 
 /// A snapshot of the cluster.
-fn view(service: &Service) -> Value {
+fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
     let cluster = &service.cluster;
     let me = cluster.node_id();
     let stats = cluster.stats();
+    let types = cluster.state_types().into_iter();
+    let lost = stats.membership.zones.iter().filter(|(_, zone)| zone.unreachable);
+    json!({
+        "cluster": service.control.cluster_name(),
+        "node_id": me.as_str(),
+        "status": stats.status.as_str(),
+        "summary": service.control.summary(),
+        "nodes": node_rows(service, nodes),
+        "lost_zones": lost.map(|(name, _)| name).collect::<Vec<_>>(),
+        "latencies": service.control.latencies(),
+        "types": types.map(|(of, records)| json!({ "name": of.as_str(), "records": records })).collect::<Vec<_>>(),
+    })
+}
+
+fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value> {
+    let me = service.cluster.node_id();
     let mut explained = 0;
-    let nodes = cluster.all_nodes().into_iter().map(|(id, node)| {
-        let is_gone = node.status != NodeStatus::Alive && id != me;
-        explained += usize::from(is_gone);
-        let why = (is_gone && explained <= EXPLAINED_MAX).then(|| cluster.explain(&id)).flatten();
-        let why = why.map(|why| why.member);
-        json!({
+    let mut rows = Vec::new();
+    for (id, node) in nodes {
+        let is_self = *id == me;
+        let why = if node.status != NodeStatus::Alive && !is_self && explained < EXPLAINED_MAX {
+            explained += 1;
+            service.cluster.explain(id).map(|why| why.member)
+        } else {
+            None
+        };
+        rows.push(json!({
             "node_id": id.as_str(),
-            "is_self": id == me,
+            "is_self": is_self,
             "status": node.status.as_str(),
             "zone": node.zone,
             "address": node.address.to_string(),
@@ -296,20 +362,16 @@ fn view(service: &Service) -> Value {
             "probed_ms": node.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default())),
             "since_ms": why.as_ref().map(|why| millis(why.since)),
             "why": why.map(|why| why.cause),
-        })
-    });
-    let types = cluster.state_types().into_iter();
-    let lost = stats.membership.zones.iter().filter(|(_, zone)| zone.unreachable);
-    json!({
-        "cluster": service.control.cluster_name(),
-        "node_id": me.as_str(),
-        "status": stats.status.as_str(),
-        "summary": service.control.summary(),
-        "nodes": nodes.collect::<Vec<_>>(),
-        "lost_zones": lost.map(|(name, _)| name).collect::<Vec<_>>(),
-        "latencies": service.control.latencies(),
-        "types": types.map(|(of, records)| json!({ "name": of.as_str(), "records": records })).collect::<Vec<_>>(),
-    })
+        }));
+    }
+    rows
+}
+
+#[derive(Serialize)]
+struct LimitsMessage {
+    #[serde(flatten)]
+    list: LimitList,
+    count: usize,
 }
 
 /// The first rules of rate limits, and the keys that are being denied.
@@ -317,9 +379,7 @@ fn limits(service: &Service) -> Value {
     let mut list = service.control.limits();
     let count = list.rules.len();
     list.rules.truncate(RULES_MAX);
-    let mut message = json!(list);
-    message["count"] = count.into();
-    message
+    json!(LimitsMessage { list, count })
 }
 
 /// The first records of a type whose keys contain the filter. The scan holds `turn` even if the client disconnects.

@@ -1,0 +1,118 @@
+//! Formats an event or an item of a watch on one line. The kind may be one that only a newer agent knows.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::client::{
+    protocol::{EventSubject, RecordRow, if_readable},
+    show::{clean, value},
+};
+
+/// The fields that are shown, of all kinds of event and item together.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Happening {
+    kind: String,
+    timestamp: Option<String>,
+    text: Option<String>,
+    record: Option<RecordRow>,
+    data: Option<EventSubject>,
+    /// An event of the history has only the backend's name here, and is shown by its text.
+    #[serde(deserialize_with = "if_readable")]
+    backend: Option<WatchedBackend>,
+    backends: Value,
+    missed: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WatchedBackend {
+    name: String,
+    state: String,
+    why: String,
+}
+
+/// Formats an item with its time of day: `21:03:12  node-join lb-2 at …`.
+pub(super) fn happening(item: &Value) -> String {
+    Happening::deserialize(item).unwrap_or_default().line()
+}
+
+/// Formats an event with its date and time.
+pub(super) fn dated(event: &Value) -> String {
+    let event = Happening::deserialize(event).unwrap_or_default();
+    let date = event.timestamp.as_deref().and_then(|moment| moment.get(..10));
+    format!("{} {}", date.unwrap_or_default(), event.line())
+}
+
+impl Happening {
+    fn line(&self) -> String {
+        if let Some(record) = &self.record {
+            return format!("{}  {:<7}  {}", time_of_day(&record.timestamp), self.kind, record_text(record));
+        }
+        let time = self.timestamp.as_deref().map_or("        ", time_of_day);
+        format!("{time}  {}", self.description())
+    }
+
+    fn description(&self) -> String {
+        if let Some(EventSubject::State { record, removed, .. }) = &self.data {
+            let what = if *removed { "removed" } else { "put" };
+            return format!("{what:<7}  {}", record_text(record));
+        }
+        match (self.kind.as_str(), &self.backend, &self.text) {
+            ("backend", Some(WatchedBackend { name, state, why }), _) => {
+                let colon = if why.is_empty() { "" } else { ": " };
+                clean(&format!("{name} is {state}{colon}{why}"))
+            }
+            ("gone", Some(backend), _) => format!("{} is no longer known", clean(&backend.name)),
+            ("complete", ..) => format!("complete; backends: {}", self.backends),
+            (.., Some(text)) => clean(text),
+            (.., None) => format!("lagged: {} changes missed; all current records follow", self.missed),
+        }
+    }
+}
+
+fn time_of_day(moment: &str) -> &str {
+    moment.get(11..19).unwrap_or(moment)
+}
+
+fn record_text(record: &RecordRow) -> String {
+    let name = clean(&format!("{}/{}", record.state_type, record.key));
+    format!("{name} = {}  by {}", value(&record.value), clean(&record.source_node))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_kind_of_item_has_its_line_and_so_has_an_unknown_kind() {
+        let at = "2026-01-02T03:04:05.678Z";
+        let record =
+            json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": at });
+        let removal = json!({ "state": { "record": record, "removed": true } });
+        let down = json!({ "name": "web-1", "state": "down", "why": "refused" });
+        for (item, line) in [
+            (json!({ "kind": "novel", "record": record }), "03:04:05  novel    t/k = 1  by a"),
+            (json!({ "timestamp": at, "data": removal }), "03:04:05  removed  t/k = 1  by a"),
+            (json!({ "kind": "novel", "timestamp": at, "data": "none", "text": "x" }), "03:04:05  x"),
+            (json!({ "kind": "backend", "timestamp": at, "backend": "web-1", "text": "x" }), "03:04:05  x"),
+            (
+                json!({ "kind": "backend", "timestamp": at, "backend": down }),
+                "03:04:05  web-1 is down: refused",
+            ),
+            (json!({ "kind": "complete", "backends": 2 }), "          complete; backends: 2"),
+        ] {
+            assert_eq!(happening(&item), line);
+        }
+    }
+
+    #[test]
+    fn control_characters_in_events_and_records_are_replaced() {
+        let event = json!({ "text": "x\x07", "timestamp": "2026-01-02T03:04:05.678Z" });
+        assert_eq!(happening(&event), "03:04:05  x\u{fffd}");
+        let put = json!({ "kind": "put", "record": { "key": "\x1b]0;", "value": "\x1b" } });
+        assert!(!happening(&put).chars().any(char::is_control));
+    }
+}

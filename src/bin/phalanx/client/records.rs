@@ -1,0 +1,106 @@
+//! Formats the answers of `get`, `keys`, `set` and `remove`.
+
+use std::io::{IsTerminal, stdout};
+
+use phalanx::NodeId;
+use serde_json::{Value, json};
+
+use crate::{
+    client::{
+        orders::unless_stale,
+        protocol::{RecordRemoval, RecordRow, RecordWritten, ScanEnd, TypeRow},
+        show::{ago, clean, plural, shortened, table, value},
+    },
+    report::Report,
+};
+
+pub(super) fn types(all: &[TypeRow]) -> Report {
+    let rows = all.iter().map(|one| {
+        let of = if one.per_node { "each node" } else { "all" };
+        [one.state_type.clone(), one.records.to_string(), of.into()]
+    });
+    let lines = if all.is_empty() { Vec::new() } else { table(&["TYPE", "RECORDS", "OF"], rows) };
+    Report::new(format!("{} of state", plural(all.len(), "type"))).lines(lines).field("types", json!(all))
+}
+
+pub(super) fn keys(state_type: &str, keys: Vec<String>, end: &ScanEnd) -> Report {
+    let heading = amount(keys.len(), "key", state_type, end);
+    let report = Report::new(heading).lines(keys.iter().map(|key| clean(key)));
+    report.field("keys", keys).field("more", end.more)
+}
+
+/// Prints a single shared record as its bare value, for scripts, and anything else as a table.
+pub(super) fn list(
+    state_type: &str,
+    key: Option<&str>,
+    records: &[RecordRow],
+    end: &ScanEnd,
+    json: bool,
+) -> Report {
+    let heading = amount(records.len(), "record", state_type, end);
+    let report = match (key, records) {
+        (Some(key), []) => Report::new(clean(&format!("{state_type}/{key}: there is no such record"))).no(),
+        (Some(_), [record]) if !end.per_node => Report::new(bare(&record.value)),
+        _ if json || records.is_empty() => Report::new(heading),
+        _ => Report::new(heading).lines(table(&["KEY", "VALUE", "BY", "AGE"], records.iter().map(row))),
+    };
+    report.field("records", json!(records)).field("more", end.more)
+}
+
+/// A value on its own. The control characters of a text are replaced only on a terminal.
+fn bare(of: &Value) -> String {
+    match of {
+        Value::String(text) if !stdout().is_terminal() => text.clone(),
+        _ => value(of),
+    }
+}
+
+fn row(record: &RecordRow) -> [String; 4] {
+    [record.key.clone(), shortened(&record.value), record.source_node.clone(), ago(record.age.as_ref())]
+}
+
+/// A heading such as `3 keys of drain`, which notes truncation.
+fn amount(count: usize, what: &str, state_type: &str, end: &ScanEnd) -> String {
+    let more = if end.more { ", and more (--limit)" } else { "" };
+    format!("{} of {}{more}", plural(count, what), clean(state_type))
+}
+
+pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
+    let record = answer.record.as_ref();
+    let shown = value(record.map_or(&Value::Null, |record| &record.value));
+    let mut report = Report::new(format!("{name} = {shown}"))
+        .field("record", json!(record))
+        .warning(answer.warning.as_deref().map(clean));
+    let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else { return report };
+    report = report.line(format!("  known to {}", plural(reached.len(), "node")));
+    for (node, helper) in answer.second_hand.iter().flatten() {
+        report = report.line(format!("  {node} confirmed second-hand, through {helper}"));
+    }
+    // Older agents do not send `silent`.
+    let is_silent = |node: &&str| answer.silent.iter().flatten().any(|silent| silent.as_str() == *node);
+    let (mut silent, lacking): (Vec<&str>, Vec<&str>) =
+        missing.iter().map(NodeId::as_str).partition(is_silent);
+    if !lacking.is_empty() {
+        report = report.line(format!("  not yet to {}", lacking.join(", "))).no();
+    }
+    let writer = record.map(|record| record.source_node.as_str());
+    if let Some(at) = silent.iter().position(|node| Some(*node) == writer) {
+        let own = silent.remove(at);
+        report = report.line(format!("  {own} has it, but has not found its cluster yet")).no();
+    }
+    if !silent.is_empty() {
+        report = report.line(format!("  no answer from {}, which may have it", silent.join(", "))).no();
+    }
+    report
+        .field("reached", json!(reached))
+        .field("missing", json!(missing))
+        .field("silent", json!(answer.silent))
+        .field("second_hand", json!(answer.second_hand))
+}
+
+pub(super) fn removed(name: &str, answer: &RecordRemoval) -> Report {
+    match &answer.removed {
+        Some(record) => Report::new(format!("removed {name}")).field("removed", json!(record)),
+        None => unless_stale(Report::new(format!("{name}: there is no such record")).no(), answer.current),
+    }
+}
