@@ -124,7 +124,11 @@ pub(super) async fn answer(
     {
         answered = Err(format!("the order is in force, but a restart may lose it: {fault}").into());
     }
-    client.send(&answered.map_or_else(|refusal| refusal.to_json(), good)).await
+    let line = match answered {
+        Ok(fields) => good(fields),
+        Err(refusal) => refusal.to_json(),
+    };
+    client.send(&line).await
 }
 
 /// The error for a request that the embedding program has no callback for.
@@ -135,6 +139,7 @@ fn not_by_socket(what: &str) -> String {
     )
 }
 
+/// Marks the fields of an answer as a success.
 fn good(mut answer: Value) -> Value {
     answer["ok"] = true.into();
     answer
@@ -417,7 +422,7 @@ async fn watch(
 ) -> io::Result<()> {
     let cluster = service.cluster();
     let state_types = state_type.map(|name| all_named(cluster, name)).unwrap_or_default();
-    let mut events = Vec::from_iter((nodes || state_types.is_empty()).then(|| cluster.events()));
+    let mut events = if nodes || state_types.is_empty() { vec![cluster.events()] } else { Vec::new() };
     let mut changes: Vec<_> = state_types.iter().map(|state_type| cluster.watch(state_type)).collect();
     loop {
         let line = tokio::select! {

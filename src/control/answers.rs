@@ -190,8 +190,10 @@ impl AtBalancer {
     /// The reason why the balancer sends the backend no requests in any pool, although no order says so.
     #[must_use]
     pub fn why_unused(&self) -> Option<&String> {
-        let unused = self.unused.iter().find(|unused| !unused.is_used_elsewhere).map(|unused| &unused.why);
-        if self.unused.is_empty() { self.unusable.as_ref() } else { unused }
+        if self.unused.is_empty() {
+            return self.unusable.as_ref();
+        }
+        self.unused.iter().find(|unused| !unused.is_used_elsewhere).map(|unused| &unused.why)
     }
 }
 

@@ -83,7 +83,8 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
     };
     let fault = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
                  try again later, or at another agent";
-    timeout(SYNC_WITHIN, synced).await.map(|()| fleet).map_err(|_| Refusal::Fault(fault.into()))
+    timeout(SYNC_WITHIN, synced).await.map_err(|_| Refusal::Fault(fault.into()))?;
+    Ok(fleet)
 }
 
 /// Adds a part to the `earlier` ones of its connection, and applies them all with the last.
@@ -200,7 +201,7 @@ fn plan_backends(
         match &write {
             None => changes.unchanged += 1,
             Some(write) if plan::is_declared(&old) => {
-                _ = changes.changed.insert(name.clone(), differences(write));
+                changes.changed.insert(name.clone(), differences(write));
             }
             Some(_) => changes.added.push(name.clone()),
         }
@@ -278,19 +279,24 @@ fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), S
     ))
 }
 
+/// The fields that a file declares, each with its value as text.
+fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
+    let labels: Vec<_> = entry.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let fields = [
+        ("address", entry.address.clone()),
+        ("pools", entry.pool.is_some().then(|| entry.pools().collect::<Vec<_>>().join(","))),
+        ("weight", entry.weight.map(|weight| weight.to_string())),
+        ("zone", entry.zone.clone()),
+        ("labels", (!labels.is_empty()).then(|| labels.join(","))),
+    ];
+    fields.map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
+}
+
 fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
-    let texts = |entry: &Backend| {
-        let labels: Vec<_> = entry.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        [
-            ("address", entry.address.clone()),
-            ("pools", entry.pool.as_ref().map(|_| entry.pools().collect::<Vec<_>>().join(","))),
-            ("weight", entry.weight.map(|weight| weight.to_string())),
-            ("zone", entry.zone.clone()),
-            ("labels", (!labels.is_empty()).then(|| labels.join(","))),
-        ]
-        .map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
-    };
-    let pairs = texts(&old.entry).into_iter().zip(texts(&new.entry)).filter(|(old, new)| old != new);
+    let pairs = declared_fields(&old.entry)
+        .into_iter()
+        .zip(declared_fields(&new.entry))
+        .filter(|(old, new)| old != new);
     let mut parts: Vec<_> = pairs.map(|((key, old), (_, new))| format!("{key} {old} to {new}")).collect();
     if let EntryOwner::Source(source) = &old.owner {
         parts.push(format!("taken over from source {source}"));
@@ -298,20 +304,19 @@ fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
     parts.join("; ")
 }
 
-fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> impl Iterator<Item = String> + use<> {
-    let is_drained = !fleet.drains().status(name).orders.is_empty();
-    let notes = [
-        is_drained.then(|| format!("{name} stays drained, until phalanx undrain {name}")),
-        listing
-            .entry
-            .disabled
-            .as_ref()
-            .map(|_| format!("{name} stays disabled, until phalanx enable {name}")),
-        listing
-            .operator_weight
-            .map(|weight| format!("{name} keeps the weight {weight}, until phalanx weight {name} default")),
-    ];
-    notes.into_iter().flatten()
+/// The notes on the operators' orders that stay in force for a backend.
+fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !fleet.drains().status(name).orders.is_empty() {
+        notes.push(format!("{name} stays drained, until phalanx undrain {name}"));
+    }
+    if listing.entry.disabled.is_some() {
+        notes.push(format!("{name} stays disabled, until phalanx enable {name}"));
+    }
+    if let Some(weight) = listing.operator_weight {
+        notes.push(format!("{name} keeps the weight {weight}, until phalanx weight {name} default"));
+    }
+    notes
 }
 
 fn write(
@@ -321,19 +326,24 @@ fn write(
     rules: Vec<RuleWrite>,
 ) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
-    for write in writes.iter_mut().filter(|_| request.below_floor) {
-        if write.switches_off() {
-            write.new.entry.below_floor = true;
-            write.fields.push(EntryField::BelowFloor);
-        } else if write.leaves_a_pool() {
-            fleet.waive_floor(&write.name)?;
+    if request.below_floor {
+        for write in &mut writes {
+            if write.switches_off() {
+                write.new.entry.below_floor = true;
+                write.fields.push(EntryField::BelowFloor);
+            } else if write.leaves_a_pool() {
+                fleet.waive_floor(&write.name)?;
+            }
         }
     }
     plan::commit(service, fleet, &writes, &request.who)?;
     for (index, (name, rule)) in rules.into_iter().enumerate() {
         let table = service.limit_rules()?;
         let line = OrderLine::of_rule(&name, rule.as_ref());
-        let written = rule.map_or_else(|| table.remove(&name).map(drop), |rule| table.set(&name, rule));
+        let written = match rule {
+            Some(rule) => table.set(&name, rule),
+            None => table.remove(&name).map(drop),
+        };
         written.map_err(|error| {
             format!("{error}; the backends were applied, but not all rules: apply the file again")
         })?;

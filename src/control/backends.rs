@@ -91,8 +91,9 @@ pub(super) async fn answer(
             force,
             below_floor,
         } => {
-            let [deadline, wait, close_after] =
-                [lasts, wait, then_close].map(|millis| millis.map(Duration::from_millis));
+            let deadline = lasts.map(Duration::from_millis);
+            let wait = wait.map(Duration::from_millis);
+            let close_after = then_close.map(Duration::from_millis);
             let drain = Drain { who, why, deadline, below_floor, close_after, ..Drain::default() };
             let strict = Strictness { of_lost_nodes: strict, of_old_workers: strict };
             let request = DrainRequest { named: Named::new(backend, also, zone), drain, wait, force, strict };
@@ -129,6 +130,7 @@ async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal
     Ok(MarginList { margins })
 }
 
+/// The reason that a `disable` stores, which ends in its author.
 fn reason(why: String, who: &str) -> String {
     match (why.is_empty(), who.is_empty()) {
         (_, true) => why,
@@ -139,9 +141,9 @@ fn reason(why: String, who: &str) -> String {
 
 fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
     let fleet = service.fleet()?;
-    let (changed, now) = if frozen { (fleet.freeze(), "frozen") } else { (fleet.thaw(), "thawed") };
-    let changed =
-        changed.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
+    let now = if frozen { "frozen" } else { "thawed" };
+    let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
+    let changed = saved.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
     if changed {
         tracing::info!("this node is {now}");
     }

@@ -103,7 +103,9 @@ pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
 
 /// Says why a node that is gone or silent does not steer its balancers.
 pub(super) fn why_gone(node: &NodeInfo) -> String {
-    if let Some(helper) = node.reached_through.as_ref().filter(|_| is_behind_hub(node)) {
+    if is_behind_hub(node)
+        && let Some(helper) = &node.reached_through
+    {
         return format!("its agent is reached only through {helper}; ask there");
     }
     let what = match node.status {
@@ -145,10 +147,14 @@ pub(super) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     }
     for (node, name, view) in seen.balancers() {
         let Some(MemberRecord { info, last }) = known.0.get(node) else { continue };
-        let open = view.carried.values().fold(0_u64, |sum, carried| sum.saturating_add(carried.open));
-        let (backends, open) = (!view.is_silent).then_some((view.carried.len(), open)).unzip();
-        let mut row = BalancerRow { backends, open, ..row(info, name, view.status()) };
-        if let Some(record) = last.as_ref().filter(|it| row.level == SummaryLevel::Ok && !it.empty.is_empty())
+        let mut row = row(info, name, view.status());
+        if !view.is_silent {
+            row.backends = Some(view.carried.len());
+            row.open = Some(view.carried.values().map(|carried| carried.open).fold(0, u64::saturating_add));
+        }
+        if row.level == SummaryLevel::Ok
+            && let Some(record) = last
+            && !record.empty.is_empty()
         {
             row.level = SummaryLevel::Bad;
             row.why = no_backend_in(&record.empty);

@@ -12,7 +12,7 @@ use crate::{
     util::shown,
 };
 
-/// The characters of a finding that another node or an error has worded.
+/// The most characters of a finding that another node or an error has worded.
 #[cfg(feature = "authority")]
 const FINDING_MAX: usize = 400;
 
@@ -32,9 +32,11 @@ fn of_own(cluster: &Cluster) -> Option<(Level, String)> {
     if now >= identity.not_after() {
         return Some((Level::Bad, "this node's certificate has expired, so no peer accepts it".into()));
     }
+    if now < identity.renew_by() {
+        return None;
+    }
     let end = utc(identity.not_after());
-    let warning = || (Level::Warn, format!("this node's certificate ends at {end}: {}", identity.cure()));
-    (now >= identity.renew_by()).then(warning)
+    Some((Level::Warn, format!("this node's certificate ends at {end}: {}", identity.cure())))
 }
 
 #[cfg(feature = "authority")]

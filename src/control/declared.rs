@@ -82,9 +82,10 @@ impl DeclaredBackend {
             ("zone", Backend { zone, ..none() }),
             ("labels", Backend { labels, ..none() }),
         ];
-        parts
-            .into_iter()
-            .try_for_each(|(key, part)| part.check_new().map_err(|error| (key, error.to_string())))
+        for (key, part) in parts {
+            part.check_new().map_err(|error| (key, error.to_string()))?;
+        }
+        Ok(())
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::time::{interval, sleep};
 
 use super::{
     Service,
-    answers::{DrainProgress, DrainReport, ForEach, Undrained},
+    answers::{AtBalancer, DrainProgress, DrainReport, ForEach, Undrained},
     balancers::{is_behind_hub, why_gone},
     client::{ControlClient, item, next},
     floor::{self, Passed},
@@ -101,7 +101,9 @@ async fn carry_out(
         let mut report = report(service, request.strict, target, view, seen.as_ref()).await;
         // The order has not reached these nodes yet, but their records say that they will not obey.
         for (node, _) in view.nodes.iter().filter(|(_, at)| at.serves && at.open.is_none()) {
-            report.progress.held_by.extend(known.why_ignoring(node).map(|why| (node.clone(), why)));
+            if let Some(why) = known.why_ignoring(node) {
+                report.progress.held_by.insert(node.clone(), why);
+            }
         }
         reports.push(report);
     }
@@ -215,10 +217,12 @@ impl GivenOrders {
     }
 }
 
-/// Gives an order beside the standing ones, so that it shortens none and erases no name or reason. It replaces only a
-/// source's, which that would cancel, and one of its author's that it repeats or extends.
+/// Gives an order beside the standing ones, so that it shortens none and erases no name or reason.
 ///
-/// The others are written again. This node may have missed their end, and then the progress on them is stale too.
+/// It replaces the order of a source, which the source would cancel. It also replaces an order of the same author that
+/// it repeats or extends.
+///
+/// The other orders are written again. This node may have missed their end, and then the progress on them is stale too.
 fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
     asked.proxy_name = fleet.backends().get(target).and_then(|entry| entry.pool).unwrap_or_default();
     let mut others = fleet.drains().status(target).orders;
@@ -231,7 +235,7 @@ fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
         let rest = drain.deadline.map(|all| all.saturating_sub(given_at.elapsed().unwrap_or_default()));
         let is_shorter = asked.deadline.is_some_and(|limit| rest.is_none_or(|rest| limit < rest));
         asked.close_after = asked.close_after.or(drain.close_after);
-        // Waiting or a flag keeps the time limit.
+        // An order that is repeated only to wait, or to add a flag, keeps its time limit.
         if asked.deadline.is_none() && (asked.why.is_empty() || rest.is_none()) {
             asked.deadline = drain.deadline;
             asked.repeats = Some(unix_millis(*given_at));
@@ -258,13 +262,16 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
     let mut held_by = BTreeMap::new();
     let mut unknown = BTreeMap::new();
     for (node, at) in view.nodes.iter().filter(|(node, _)| view.waiting_for.contains(*node)) {
-        held_by.extend(at.held.clone().map(|why| (node.clone(), why)));
-        let gone = at
-            .is_missing
-            .then(|| service.cluster().all_nodes().remove(node))
-            .flatten()
-            .map(|info| why_gone(&info));
-        unknown.extend(gone.or_else(|| at.unknown.clone()).map(|why| (node.clone(), why)));
+        if let Some(why) = &at.held {
+            held_by.insert(node.clone(), why.clone());
+        }
+        if at.is_missing
+            && let Some(info) = service.cluster().all_nodes().get(node)
+        {
+            unknown.insert(node.clone(), why_gone(info));
+        } else if let Some(why) = &at.unknown {
+            unknown.insert(node.clone(), why.clone());
+        }
     }
     let notes = |note: fn(&NodeProgress) -> &Option<String>| {
         view.nodes.iter().filter_map(|(node, at)| Some((node.clone(), note(at).clone()?))).collect()
@@ -290,11 +297,13 @@ pub(super) async fn report(
     seen: Option<&BalancerReports>,
 ) -> DrainReport {
     let mut progress = progress(service, &target.key, view);
-    let nodes = seen.map(|_| service.cluster().all_nodes()).unwrap_or_default();
-    for node in seen.iter().flat_map(|seen| &seen.silent).filter(|node| view.waiting_for.contains(*node)) {
-        // A node behind a hub answers no query, but its records are current.
-        if nodes.get(node).is_none_or(|info| !is_behind_hub(info)) {
-            progress.unknown.entry(node.clone()).or_insert_with(|| "it does not answer".into());
+    if let Some(seen) = seen {
+        let nodes = service.cluster().all_nodes();
+        for node in seen.silent.iter().filter(|node| view.waiting_for.contains(*node)) {
+            // A node behind a hub answers no query, but its records are current.
+            if nodes.get(node).is_none_or(|info| !is_behind_hub(info)) {
+                progress.unknown.entry(node.clone()).or_insert_with(|| "it does not answer".into());
+            }
         }
     }
     if strict.of_old_workers {
@@ -313,14 +322,10 @@ pub(super) async fn report(
     if answer != DrainAnswer::Drained && progress.state == DrainState::Drained {
         progress.state = DrainState::Draining;
     }
-    let balancers = seen.filter(|_| !view.waiting_for.is_empty()).map(|seen| {
-        let mut all = seen.of(&target.key, true);
-        all.retain(|at| {
-            at.answer != Some(DrainAnswer::Drained)
-                && view.waiting_for.iter().any(|node| node.as_str() == at.node_id)
-        });
-        all
-    });
+    let balancers = match seen {
+        Some(seen) if !view.waiting_for.is_empty() => Some(awaited_balancers(seen, &target.key, view)),
+        _ => None,
+    };
     let served_by = view.nodes.values().filter(|node| node.serves).count();
     DrainReport {
         progress,
@@ -330,6 +335,16 @@ pub(super) async fn report(
         served_by,
         balancers,
     }
+}
+
+/// The balancers of the awaited nodes at which a backend is not drained.
+fn awaited_balancers(seen: &BalancerReports, backend: &str, view: &DrainView) -> Vec<AtBalancer> {
+    let mut all = seen.of(backend, true);
+    all.retain(|at| {
+        at.answer != Some(DrainAnswer::Drained)
+            && view.waiting_for.iter().any(|node| node.as_str() == at.node_id)
+    });
+    all
 }
 
 /// The reason why a drain that waits for nobody is no success.

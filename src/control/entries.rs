@@ -75,7 +75,9 @@ impl EntryEdit {
             new.weight_by = Some(author.into());
         }
         new.entry.below_floor = new.is_off() && (old.entry.below_floor || self.below_floor);
-        fields.extend((new.entry.below_floor != old.entry.below_floor).then_some(EntryField::BelowFloor));
+        if new.entry.below_floor != old.entry.below_floor {
+            fields.push(EntryField::BelowFloor);
+        }
         Ok(write)
     }
 }
@@ -92,7 +94,7 @@ fn add(
     given.entry.check_new()?;
     values.check_typed().map_err(|(_, fault)| fault)?;
     // A file or a source would take a declared weight back.
-    given.operator_weight = values.weight.filter(|_| !given.owner.is_hand());
+    given.operator_weight = if given.owner.is_hand() { None } else { values.weight };
     let fields = [
         (EntryField::Address, values.address.is_some()),
         (EntryField::Weight, values.weight.is_some() && given.owner.is_hand()),
@@ -135,7 +137,9 @@ pub(super) async fn edit(
     change.taken = floor::taking(off.map(|(target, _)| target)).taken;
     let passed = floor::check(service, &change, edit.below_floor).await?;
     if edit.below_floor {
-        change.removed.iter().try_for_each(|(name, _)| fleet.waive_floor(name))?;
+        for (name, _) in &change.removed {
+            fleet.waive_floor(name)?;
+        }
     }
     plan::commit(service, fleet, &writes, &edit.who)?;
     let mut answers = Vec::new();
@@ -165,14 +169,18 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
         |pool| format!("it has left pool {}: to keep it in several, give --pool for each", shown::bare(pool));
     let is_left = |old: &&str| write.new.entry.pools().all(|new| new != *old);
     let mut notes: Vec<_> = write.old.entry.pools().filter(is_left).map(left).collect();
-    for pool in write.new.entry.pools().filter(|_| write.fields.contains(&Pool)) {
-        if service.shared.pools.lacks(service.cluster(), fleet, pool) {
-            notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
+    if write.fields.contains(&Pool) {
+        for pool in write.new.entry.pools() {
+            if service.shared.pools.lacks(service.cluster(), fleet, pool) {
+                notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
+            }
         }
     }
     let changed = write.old.differences(&write.new);
+    if !changed.iter().any(|field| matches!(field, Address | Zone | Pool | Labels)) {
+        return notes;
+    }
     match &write.new.owner {
-        _ if !changed.iter().any(|field| matches!(field, Address | Zone | Pool | Labels)) => {}
         EntryOwner::Hand => {}
         EntryOwner::File => {
             notes.push("a file declares it: change that too, or the next apply undoes this".into());
@@ -219,7 +227,11 @@ pub(super) async fn remove(
     let change = PoolChange { removed: vec![(name.into(), None)], ..PoolChange::default() };
     let floor::Passed { emptied, silent } = floor::check(service, &change, below_floor).await?;
     let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
-    if below_floor { fleet.remove_below_floor(name) } else { fleet.backends().remove(name) }?;
+    if below_floor {
+        fleet.remove_below_floor(name)?;
+    } else {
+        fleet.backends().remove(name)?;
+    }
     for line in lines {
         line.note_author(cluster, who);
     }

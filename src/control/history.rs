@@ -1,4 +1,6 @@
-//! A ring buffer of recent node and backend events, and of orders. Record changes are left out: they would evict everything else.
+//! A ring buffer of recent node and backend events, and of orders.
+//!
+//! Record changes are left out: they would evict everything else.
 
 use std::{
     collections::VecDeque,
@@ -84,7 +86,9 @@ impl History {
 
 impl Drop for History {
     fn drop(&mut self) {
-        self.subscriptions.drain(..).for_each(Subscription::unsubscribe);
+        for subscription in self.subscriptions.drain(..) {
+            subscription.unsubscribe();
+        }
     }
 }
 

@@ -94,9 +94,6 @@ impl OrderLine {
         new: Option<&DrainView>,
     ) -> Vec<Self> {
         let [old, new] = [old, new].map(|view| view.map_or(&[][..], |view| &view.orders));
-        let signer = |order: &Order, drain: Option<&Drain>| {
-            OrderSigner::of(cluster, DRAINS, &drain_key(name, order), drain)
-        };
         if let (Some(last), []) = (old.last(), new) {
             // Nodes expire an order by their own clocks, which differ a little from its author's.
             let passed = last.given_at.elapsed().unwrap_or_default() + Duration::from_secs(1);
@@ -104,7 +101,8 @@ impl OrderLine {
             if last.drain.deadline.is_some_and(|deadline| passed >= deadline) {
                 return vec![Self { why: "its time is over".into(), author: OrderAuthor::Nobody, ..line }];
             }
-            return vec![Self { signer: signer(last, None), ..line }];
+            let signer = OrderSigner::of::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
+            return vec![Self { signer, ..line }];
         }
         let said = |drain: &Drain| Drain { repeats: None, ..drain.clone() };
         let is_repeated =
@@ -112,18 +110,24 @@ impl OrderLine {
         let given = new
             .iter()
             .filter(|order| old.iter().all(|old| !is_same(old, order)) && !is_repeated(&order.drain));
-        let line = |order: &Order| {
-            let Drain { who, why, deadline, close_after, below_floor, .. } = order.drain.clone();
-            let mut what = format!("drain {name}");
-            for (option, span) in [("--for", deadline), ("--then-close", close_after)] {
-                what.extend(span.map(|span| format!(" {option} {span:?}")));
+        given.map(|order| Self::of_new_drain(cluster, name, order)).collect()
+    }
+
+    fn of_new_drain(cluster: &Cluster, name: &str, order: &Order) -> Self {
+        let Drain { who, why, deadline, close_after, below_floor, .. } = order.drain.clone();
+        let mut what = format!("drain {name}");
+        for (option, span) in [("--for", deadline), ("--then-close", close_after)] {
+            if let Some(span) = span {
+                let _ = write!(what, " {option} {span:?}");
             }
-            what.extend(below_floor.then_some(" --below-floor"));
-            let at = if order.drain.repeats.is_some() { clock::wall_now() } else { order.given_at };
-            let author = OrderAuthor::Known { who, node: order.given_through.clone() };
-            Self { what, why, at, author, signer: signer(order, Some(&order.drain)) }
-        };
-        given.map(line).collect()
+        }
+        if below_floor {
+            what.push_str(" --below-floor");
+        }
+        let at = if order.drain.repeats.is_some() { clock::wall_now() } else { order.given_at };
+        let author = OrderAuthor::Known { who, node: order.given_through.clone() };
+        let signer = OrderSigner::of(cluster, DRAINS, &drain_key(name, order), Some(&order.drain));
+        Self { what, why, at, author, signer }
     }
 
     fn of_changed_entry(
@@ -135,7 +139,10 @@ impl OrderLine {
         let empty = Backend::default();
         let signer = |entry| OrderSigner::of(cluster, BACKENDS, name, entry);
         // An entry whose last field was unset leaves the table, but stays as an empty record.
-        let signer = signer(new).or_else(|| new.is_none().then(|| signer(Some(&empty)))?);
+        let signer = match signer(new) {
+            None if new.is_none() => signer(Some(&empty)),
+            found => found,
+        };
         let lines = Self::of_entry(name, old.unwrap_or(&empty), new.unwrap_or(&empty));
         lines.into_iter().map(|line| Self { signer: signer.clone(), ..line }).collect()
     }
@@ -151,8 +158,7 @@ impl OrderLine {
             return vec![line(format!("backends remove {name}"))];
         } else if has_moved {
             let mut what = format!("backends add {name}");
-            let weight = new.weight.map(|weight| weight.to_string());
-            let weight = weight.filter(|_| old.weight != new.weight);
+            let weight = if old.weight == new.weight { None } else { new.weight.map(|it| it.to_string()) };
             let pools = new.pools().map(str::to_owned).reduce(|all, pool| all + " --pool " + &pool);
             for (option, value) in
                 [("", &new.address), ("--pool ", &pools), ("--zone ", &new.zone), ("--weight ", &weight)]
@@ -187,8 +193,11 @@ impl OrderLine {
     }
 
     pub(super) fn of_rule(name: &str, rule: Option<&LimitRule>) -> Self {
-        let set = |rule| format!("limits set {name} {}", Self::rule_arguments(rule));
-        Self::new(rule.map_or_else(|| format!("limits remove {name}"), set), LIMIT_RULES, name)
+        let what = match rule {
+            Some(rule) => format!("limits set {name} {}", Self::rule_arguments(rule)),
+            None => format!("limits remove {name}"),
+        };
+        Self::new(what, LIMIT_RULES, name)
     }
 
     /// A rule as `limits set` takes it.
@@ -198,7 +207,9 @@ impl OrderLine {
         for (is_set, flag) in
             [(rule.shared, " --shared"), (rule.dry_run, " --dry-run"), (rule.debt, " --debt")]
         {
-            text.extend(is_set.then_some(flag));
+            if is_set {
+                text.push_str(flag);
+            }
         }
         text
     }
@@ -222,7 +233,10 @@ impl OrderLine {
         let StateChange::Put { old, new, .. } = change else { return None };
         let is_adoption = old.is_some_and(|old| old.value == new.value);
         let is_own_line = [RESET, APPLY, FORGET].iter().any(|word| new.key.starts_with(word));
-        let note: Author = new.value.decode().ok().filter(|_| is_own_line && !is_adoption)?;
+        if is_adoption || !is_own_line {
+            return None;
+        }
+        let note: Author = new.value.decode().ok()?;
         Some(Self {
             signer: OrderSigner::of(cluster, NOTES, &new.key, Some(&note)),
             what: new.key,
@@ -297,9 +311,9 @@ impl Journal {
         let sender = self.lines.clone();
         move |change| {
             let is_whole = match change {
-                Change::Changed { key, old, new } => lines(&cluster, key, old.as_deref(), new.as_deref())
-                    .into_iter()
-                    .all(|line| sender.try_send((line, clock::monotonic())).is_ok()),
+                Change::Changed { key, old, new } => {
+                    enqueue(&sender, lines(&cluster, key, old.as_deref(), new.as_deref()))
+                }
                 Change::Lagged { .. } => false,
             };
             if !is_whole {
@@ -311,14 +325,28 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        self.subscriptions.drain(..).for_each(Subscription::unsubscribe);
+        for subscription in self.subscriptions.drain(..) {
+            subscription.unsubscribe();
+        }
     }
+}
+
+/// Queues lines until one does not fit. Returns whether all were queued.
+fn enqueue(sender: &mpsc::Sender<(OrderLine, Instant)>, lines: Vec<OrderLine>) -> bool {
+    for line in lines {
+        let queued = sender.try_send((line, clock::monotonic()));
+        if queued.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 /// Logs the lines until the socket closes.
 pub(super) async fn keep(service: &Service) {
     let control = &service.shared.control;
-    let (mut waiting, mut used) = (control.journal.waiting.lock().await, BTreeMap::new());
+    let mut waiting = control.journal.waiting.lock().await;
+    let mut used = BTreeMap::new();
     let mut notes = [service.cluster().watch(&StateType::shared(NOTES))];
     loop {
         let (line, noticed) = tokio::select! {
@@ -341,14 +369,19 @@ pub(super) async fn keep(service: &Service) {
         if !who.is_empty() {
             let _ = write!(text, ", by {who}");
         }
-        text.extend(node.as_ref().map(|node| format!(", at {node}")));
+        if let Some(node) = &node {
+            let _ = write!(text, ", at {node}");
+        }
         // The reason of `disable` ends in its author.
         let why = line.why.strip_suffix(&format!(" ({who})")).unwrap_or(&line.why);
         let why = if why.strip_prefix("by ") == Some(&who) { "" } else { why };
-        text.extend((!why.is_empty()).then(|| format!(": {why}")));
-        let signed = line.signer.as_ref().map_or_else(String::new, |OrderSigner { node_id, serial }| {
-            format!("{node_id} (certificate {serial}) signed the ")
-        });
+        if !why.is_empty() {
+            let _ = write!(text, ": {why}");
+        }
+        let signed = match &line.signer {
+            Some(OrderSigner { node_id, serial }) => format!("{node_id} (certificate {serial}) signed the "),
+            None => String::new(),
+        };
         tracing::info!("{signed}{}", shown::one_line(&text));
         let timestamp = moment(at.min(clock::wall_now()));
         let why = why.to_owned();
@@ -381,8 +414,9 @@ async fn author(
         if let Some(stored) = cluster.get(&notes, &key)
             && signer.is_none_or(|signer| *signer == stored.source_node)
             && let Ok(note) = stored.value.decode::<Author>()
-            && used.insert(key.clone(), note.at_ms) != Some(note.at_ms)
+            && used.get(&key) != Some(&note.at_ms)
         {
+            used.insert(key, note.at_ms);
             let at = note.time();
             return (note.who, Some(stored.source_node), at);
         }

@@ -1,6 +1,9 @@
 //! Converts the library's types to JSON. Values that JSON cannot express are tagged rather than dropped.
 
-use std::{fmt, time::SystemTime};
+use std::{
+    fmt,
+    time::{Duration, SystemTime},
+};
 
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -35,12 +38,11 @@ fn readable(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(readable).collect(),
         Value::Object(fields) => {
-            let number = |name: &str| fields.get(name).and_then(Value::as_u64).filter(|_| fields.len() == 2);
-            if let (Some(seconds), Some(nanos)) = (number("secs_since_epoch"), number("nanos_since_epoch")) {
-                return moment(SystemTime::UNIX_EPOCH + span(seconds, nanos)).into();
+            if let Some(since_epoch) = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch") {
+                return moment(SystemTime::UNIX_EPOCH + since_epoch).into();
             }
-            if let (Some(seconds), Some(nanos)) = (number("secs"), number("nanos")) {
-                return millis(span(seconds, nanos)).into();
+            if let Some(span) = duration_in(&fields, "secs", "nanos") {
+                return millis(span).into();
             }
             fields.into_iter().map(|(name, value)| (name, readable(value))).collect::<Map<_, _>>().into()
         }
@@ -48,13 +50,19 @@ fn readable(value: Value) -> Value {
     }
 }
 
-fn span(seconds: u64, nanos: u64) -> std::time::Duration {
-    std::time::Duration::new(seconds, u32::try_from(nanos).unwrap_or_default())
+/// Reads an object that has only these two fields, which is how serde writes a time or a duration.
+fn duration_in(fields: &Map<String, Value>, seconds: &str, nanos: &str) -> Option<Duration> {
+    if fields.len() != 2 {
+        return None;
+    }
+    let seconds = fields.get(seconds)?.as_u64()?;
+    let nanos = fields.get(nanos)?.as_u64()?;
+    Some(Duration::new(seconds, u32::try_from(nanos).unwrap_or_default()))
 }
 
 /// A duration in milliseconds, with microsecond precision.
 #[must_use]
-pub fn millis(span: std::time::Duration) -> Number {
+pub fn millis(span: Duration) -> Number {
     let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
     if micros.is_multiple_of(1_000) {
         return (micros / 1_000).into();
@@ -114,19 +122,20 @@ pub(super) fn of_change(change: &StateChange) -> RecordChange {
 /// Converts any MessagePack value. Bytes become `{"$bytes": "00ff"}`, extensions `{"$extension": [type, "00ff"]}`,
 /// NaN and infinities their names, and non-string keys their JSON text.
 pub fn of_value(value: &crate::Value) -> Value {
-    value.decode::<Decoded>().map_or_else(
+    match value.decode::<Decoded>() {
+        Ok(Decoded(decoded)) => decoded,
         // Values are validated on arrival. Should one still not convert, show its bytes.
-        |_| json!({ "$messagepack": hex(value.as_bytes()) }),
-        |decoded| decoded.0,
-    )
+        Err(_) => json!({ "$messagepack": hex(value.as_bytes()) }),
+    }
 }
 
 fn hex(bytes: &[u8]) -> String {
     use fmt::Write;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         let _ = write!(text, "{byte:02x}"); // cannot fail
-        text
-    })
+    }
+    text
 }
 
 struct Decoded(Value);
@@ -206,7 +215,7 @@ impl<'de> Visitor<'de> for AnyValue {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, time::Duration};
+    use std::collections::BTreeMap;
 
     use super::*;
 

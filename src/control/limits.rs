@@ -65,10 +65,11 @@ pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Resul
     };
     typed_limits::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
     let unlimited = rate == "unlimited";
-    let rate = (!unlimited)
-        .then(|| rate.parse::<Rate>())
-        .transpose()
-        .map_err(|error| ("rate", error.to_string()))?;
+    let rate = if unlimited {
+        None
+    } else {
+        Some(rate.parse::<Rate>().map_err(|error| ("rate", error.to_string()))?)
+    };
     TypedRule { keys, rate, shared, unlimited, dry_run, debt }
         .with_pattern(pattern)
         .map_err(|fault| ("rate", fault))
@@ -121,7 +122,10 @@ pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refus
     let as_typed = usage(service, key).await?;
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
     if lower != as_typed.key && !is_used(&as_typed) {
-        return usage(service, lower).await.map(|lower| if is_used(&lower) { lower } else { as_typed });
+        let in_lower_case = usage(service, lower).await?;
+        if is_used(&in_lower_case) {
+            return Ok(in_lower_case);
+        }
     }
     Ok(as_typed)
 }
@@ -147,8 +151,10 @@ pub(super) async fn reset(
     if !rules.is_empty() {
         OrderLine::of_reset(&key, only).note_author(service.cluster(), who);
     }
-    fault
-        .map_or_else(|| Ok(KeyUsage { key, rules, current: service.is_current() }), |fault| Err(fault.into()))
+    if let Some(fault) = fault {
+        return Err(fault.into());
+    }
+    Ok(KeyUsage { key, rules, current: service.is_current() })
 }
 
 async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
@@ -169,13 +175,16 @@ fn is_used(key: &KeyUsage) -> bool {
 }
 
 fn of_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {
-    let row = |usage: &LimitUsage| UsageRow {
+    RuleUsage { rule: of_rule(name, rule), usage: usage.map(usage_row) }
+}
+
+fn usage_row(usage: &LimitUsage) -> UsageRow {
+    UsageRow {
         used: usage.used,
         remaining: usage.remaining,
         full_in: u64::try_from(usage.full_in.as_millis()).unwrap_or(u64::MAX),
         keeper: usage.keeper.to_string(),
-    };
-    RuleUsage { rule: of_rule(name, rule), usage: usage.map(row) }
+    }
 }
 
 fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {

@@ -379,14 +379,15 @@ impl Service {
     /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of two nodes counts as
     /// isolated, but nobody else could keep its list.
     fn has_whole_list(&self) -> bool {
-        let reaches_half = || {
-            let nodes = self.cluster().all_nodes();
-            let count = |status| nodes.values().filter(|node| node.status == status).count();
-            count(NodeStatus::Alive) >= count(NodeStatus::Dead) + count(NodeStatus::Suspect)
-        };
-        self.fleet().is_ok_and(|fleet| {
-            fleet.is_current() || (fleet.has_synced() && !fleet.is_frozen() && reaches_half())
-        })
+        let Ok(fleet) = self.fleet() else { return false };
+        fleet.is_current() || (fleet.has_synced() && !fleet.is_frozen() && self.reaches_half())
+    }
+
+    /// Whether at least half of the members that have not left are alive.
+    fn reaches_half(&self) -> bool {
+        let nodes = self.cluster().all_nodes();
+        let count = |status| nodes.values().filter(|node| node.status == status).count();
+        count(NodeStatus::Alive) >= count(NodeStatus::Dead) + count(NodeStatus::Suspect)
     }
 
     fn limit_rules(&self) -> Result<&LimitRules, String> {

@@ -74,16 +74,20 @@ impl BalancerReports {
 
     /// The balancers that have a backend. With `is_draining`, each has its answer, and those that may have it count too.
     pub(super) fn of(&self, backend: &str, is_draining: bool) -> Vec<AtBalancer> {
-        let at = |(node, balancer, view): (&NodeId, &String, &BalancerView)| {
-            let answer = view.answer(backend).filter(|_| is_draining);
-            let carried =
-                view.carried.get(backend).copied().or_else(|| answer.as_ref().map(|_| Carried::default()))?;
+        let mut all = Vec::new();
+        for (node, balancer, view) in self.balancers() {
+            let answer = if is_draining { view.answer(backend) } else { None };
+            let carried = match view.carried.get(backend) {
+                Some(carried) => *carried,
+                None if answer.is_some() => Carried::default(),
+                None => continue,
+            };
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
             // Only an agent's `obeys` is false without an order.
             if carried.obeys && view.knows_scopes && !is_draining {
                 unused.push(Unused::by_order());
             }
-            Some(AtBalancer {
+            all.push(AtBalancer {
                 node_id: node.to_string(),
                 balancer: balancer.clone(),
                 open: carried.open,
@@ -94,9 +98,9 @@ impl BalancerReports {
                 unused,
                 servers: servers_named(view, backend).cloned().collect(),
                 answer,
-            })
-        };
-        self.balancers().filter_map(at).collect()
+            });
+        }
+        all
     }
 }
 

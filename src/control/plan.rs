@@ -44,7 +44,9 @@ pub(super) fn declare(
 /// may be in a balancer's own configuration.
 pub(super) fn withdraw(name: &str, old: Listing) -> EntryWrite {
     let mut new = Listing { entry: Backend::default(), owner: EntryOwner::Hand, ..old.clone() };
-    new.operator_weight.take_if(|weight| *weight > 0);
+    if new.operator_weight != Some(0) {
+        new.operator_weight = None;
+    }
     new.entry.disabled.clone_from(&old.entry.disabled);
     new.entry.below_floor = old.entry.below_floor && new.is_off();
     let fields = if new.is_off() { old.differences(&new) } else { Vec::new() };

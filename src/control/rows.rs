@@ -64,8 +64,8 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         row.open = open;
         row.balancers = balancers;
         add_use(&mut row);
-        if let Some(pool) =
-            row.entry.pools().find(|pool| row.state == BackendState::Ready && records.lack(pool))
+        if row.state == BackendState::Ready
+            && let Some(pool) = row.entry.pools().find(|pool| records.lack(pool))
         {
             row.why = format!("no balancer has pool {pool}");
         }
@@ -86,9 +86,8 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
 fn described(mut view: BackendView, listing: Listing, is_whole: bool) -> BackendRow {
     let mut authors = BTreeMap::new();
     let disabled_by = listing.entry.disabled.and(listing.disabled_by);
-    for (field, author) in
-        [("weight", listing.operator_weight.and(listing.weight_by)), ("disabled", disabled_by)]
-    {
+    let weight_by = listing.operator_weight.and(listing.weight_by);
+    for (field, author) in [("weight", weight_by), ("disabled", disabled_by)] {
         let Some(author) = author else { continue };
         let at = author.time();
         // This node knows only when it has learnt of the order, which may be its own start.
@@ -133,7 +132,9 @@ fn add_use(row: &mut BackendRow) {
     }
     let mut parts = vec![format!("at {used} of {}", row.balancers.len())];
     parts.extend(places.iter().map(|(why, places)| format!("{}: {why}", listed(places))));
-    parts.extend((!row.why.is_empty()).then(|| row.why.clone()));
+    if !row.why.is_empty() {
+        parts.push(row.why.clone());
+    }
     row.why = parts.join("; ");
 }
 
@@ -153,7 +154,9 @@ fn whole(view: &BackendView) -> BackendRow {
 pub(super) fn brief(view: &BackendView) -> Value {
     let mut fields = plain(view);
     for (part, detail) in [("health", "opinions"), ("circuit", "opinions"), ("drain", "nodes")] {
-        fields[part].as_object_mut().map(|part| part.remove(detail));
+        if let Value::Object(part) = &mut fields[part] {
+            part.remove(detail);
+        }
     }
     fields
 }

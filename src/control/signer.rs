@@ -21,7 +21,7 @@ impl OrderSigner {
         let SyncableState { source_node, deleted, value: stored, .. } =
             cluster.driver().read(|core| core.last_write(&state_type, key))??;
         // Tables treat an unreadable record as removed.
-        let stored = stored.decode::<V>().ok().filter(|_| !deleted);
+        let stored = if deleted { None } else { stored.decode::<V>().ok() };
         (source_node == node_id && stored.as_ref() == value).then_some(Self { node_id, serial })
     }
 }

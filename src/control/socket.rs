@@ -77,7 +77,10 @@ impl ControlSocket {
             let listener = listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
             Ok(Self { listener, path: path.into(), inode, has_readers: readers.is_some() })
         });
-        opened.inspect_err(|_| drop(fs::remove_file(path)))
+        if opened.is_err() {
+            let _ = fs::remove_file(path); // the next agent would replace it
+        }
+        opened
     }
 
     /// Checks that `path` can be bound, and leaves nothing behind.
@@ -86,9 +89,7 @@ impl ControlSocket {
     /// See [`open`](Self::open).
     pub fn check(path: &Path) -> Result<(), Error> {
         let made = missing_dir(path);
-        let bound = bind(path, None).map(|_locked| {
-            let _ = fs::remove_file(path); // an agent would replace it
-        });
+        let bound = bind_and_remove(path);
         if let Some(dir) = made {
             let _ = fs::remove_dir(dir); // harmless if it stays
         }
@@ -190,11 +191,16 @@ impl ClientSlots {
 /// Binds the socket. No other agent touches the path until the lock is dropped.
 fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> {
     if let Some(dir) = missing_dir(path) {
-        let made = fs::DirBuilder::new().mode(0o700).create(dir);
-        // A second call, because the umask applies to the first.
-        let made = made.and_then(|()| readers.map_or(Ok(()), |_| set_mode(dir, 0o711)));
-        let made = made.or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) });
-        made.map_err(|error| unusable(path, "its directory cannot be made", &error))?;
+        let mut made = fs::DirBuilder::new().mode(0o700).create(dir);
+        if made.is_ok() && readers.is_some() {
+            made = set_mode(dir, 0o711); // a second call, because the umask applies to the first
+        }
+        // Another agent may have made the directory meanwhile.
+        if let Err(error) = made
+            && !dir.is_dir()
+        {
+            return Err(unusable(path, "its directory cannot be made", &error));
+        }
     }
     let unopened = |error| unusable(path, "it cannot be opened", &error);
     let lock = PathLock::take(path).map_err(unopened)?;
@@ -207,7 +213,14 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
         }
         bound => bound,
     };
-    bound.map(|()| (socket, lock)).map_err(unopened)
+    bound.map_err(unopened)?;
+    Ok((socket, lock))
+}
+
+fn bind_and_remove(path: &Path) -> Result<(), Error> {
+    let _locked = bind(path, None)?;
+    let _ = fs::remove_file(path); // an agent would replace it
+    Ok(())
 }
 
 /// Sets the group and mode of the socket's file, and returns its inode.

@@ -16,9 +16,10 @@ use crate::{
     util::shown::{self, listed},
 };
 
-/// The characters of a balancer's cause.
+/// The most characters of a cause that the summary quotes.
 const CAUSE_MAX: usize = 160;
 
+/// The facts from which a summary is made.
 #[derive(Default)]
 struct Seen {
     is_isolated: bool,
@@ -190,12 +191,15 @@ impl Seen {
             .filter(|(name, ..)| !self.reached_through.contains_key(name))
             .map(|(.., zone)| zone)
             .collect();
-        let (mut zones, mut nodes) = <(BTreeMap<_, _>, BTreeMap<_, _>)>::default();
+        let mut zones = BTreeMap::new();
+        let mut nodes = BTreeMap::new();
         for (name, _, zone) in alive() {
             let Some(helper) = self.reached_through.get(name) else { continue };
-            let is_whole = !zone.is_empty() && !with_direct.contains(zone);
-            let (group, name) = if is_whole { (&mut zones, zone) } else { (&mut nodes, name) };
-            group.entry(name.as_str()).or_insert(helper.as_str());
+            if zone.is_empty() || with_direct.contains(zone) {
+                nodes.entry(name.as_str()).or_insert(helper.as_str());
+            } else {
+                zones.entry(zone.as_str()).or_insert(helper.as_str());
+            }
         }
         for (group, what) in [(zones, "zone"), (nodes, "node")] {
             let helpers = listed(group.values().collect::<BTreeSet<_>>());

@@ -24,8 +24,11 @@ pub(super) struct Named {
 
 impl Named {
     pub(super) fn new(backend: String, also: Vec<String>, zone: Option<String>) -> Self {
-        let first = Some(backend).filter(|backend| !backend.is_empty() || zone.is_none());
-        Self { words: first.into_iter().chain(also).collect(), zone }
+        let mut words = also;
+        if !backend.is_empty() || zone.is_none() {
+            words.insert(0, backend);
+        }
+        Self { words, zone }
     }
 
     /// Whether each word is the key of a target, and so means no host and no zone.
@@ -123,15 +126,20 @@ async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<V
             }
             found.push(OrderTarget::new(word.clone()));
         }
-        found.retain(|new| keys.insert(new.key.clone()));
-        targets.extend(found);
+        for target in found {
+            if keys.insert(target.key.clone()) {
+                targets.push(target);
+            }
+        }
     }
     let twins =
         twins(fleet, &keys).into_iter().filter(|name| purpose.gives() || purpose.ends_order_of(fleet, name));
     targets.extend(twins.map(OrderTarget::new));
-    for target in targets.iter().filter(|_| purpose.gives()) {
-        if let Some(fault) = blind_balancer(service, target).await {
-            return Err(format!("{fault}; nothing was changed: give the order for that name").into());
+    if purpose.gives() {
+        for target in &targets {
+            if let Some(fault) = blind_balancer(service, target).await {
+                return Err(format!("{fault}; nothing was changed: give the order for that name").into());
+            }
         }
     }
     Ok(targets)
@@ -196,10 +204,10 @@ async fn servers(
         servers.extend(fleet.servers_everywhere(service.cluster(), &further).await.0);
     }
     // The list decides on the address in its pools, even if a balancer has not followed yet.
-    let is_listed = |server: &PoolServer| {
+    let as_listed = |server: &PoolServer| {
         of_list(&server.name).into_iter().find(|it| it.pool.is_empty() || it.pool == server.pool)
     };
-    let follow = |server: PoolServer| match is_listed(&server) {
+    let follow = |server: PoolServer| match as_listed(&server) {
         Some(PoolServer { address, host, .. }) => {
             PoolServer { address: address.or(server.address), host, ..server }
         }
@@ -239,30 +247,15 @@ fn targets_of(
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let named = |name: &str| servers.iter().filter(|server| server.name == name).collect::<Vec<_>>();
     let namesakes = named(word);
-    let check_unambiguous = |meant: &[&PoolServer]| {
-        if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
-            return Err(Refusal::Ambiguous {
-                backend: word.into(),
-                choices: choices(meant),
-                can_force: true,
-            });
-        }
-        Ok(())
-    };
     if !namesakes.is_empty() {
-        check_unambiguous(&namesakes)?;
+        check_unambiguous(word, &namesakes, purpose)?;
         return Ok(vec![OrderTarget::new(word.into())]);
     }
-    let is_meant = |server: &PoolServer| {
-        let is_host = || {
-            server.host.as_ref().is_some_and(|host| word.rsplit_once(':').is_some_and(|(of, _)| of == host))
-        };
-        server.is_meant_by(word) || (server.address.is_none() && is_host())
-    };
+    let is_meant = |server: &PoolServer| server.is_meant_by(word) || names_unresolved_host(word, server);
     let meant: Vec<_> = servers.iter().filter(|server| is_meant(server)).collect();
     let is_by_pool = meant.iter().all(|server| server.scopes().next().is_some_and(|scope| scope == word));
     if word.contains('/') && is_by_pool {
-        check_unambiguous(&meant)?;
+        check_unambiguous(word, &meant, purpose)?;
     }
     let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
     for server in meant {
@@ -282,6 +275,20 @@ fn targets_of(
         targets.entry(scope.unwrap_or_else(|| server.name.clone())).or_default().push(server.clone());
     }
     Ok(targets.into_iter().map(|(key, servers)| OrderTarget { key, servers }).collect())
+}
+
+/// Refuses a new order for a word that stands for different machines, unless the order is forced.
+fn check_unambiguous(word: &str, meant: &[&PoolServer], purpose: Purpose) -> Result<(), Refusal> {
+    if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
+        return Err(Refusal::Ambiguous { backend: word.into(), choices: choices(meant), can_force: true });
+    }
+    Ok(())
+}
+
+/// Whether a word is `HOST:PORT` with the host of a server whose address is not known.
+fn names_unresolved_host(word: &str, server: &PoolServer) -> bool {
+    let Some((host, _)) = word.rsplit_once(':') else { return false };
+    server.address.is_none() && server.host.as_deref() == Some(host)
 }
 
 pub(super) fn are_several_machines(servers: &[&PoolServer]) -> bool {
@@ -308,16 +315,22 @@ fn choices(servers: &[&PoolServer]) -> Vec<String> {
 /// Names a balancer that has a server of a scope, and knows backends only by their names. It would ignore the order, and
 /// report that it has no such backend.
 pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> Option<String> {
-    target.servers.first()?;
+    if target.servers.is_empty() {
+        return None;
+    }
     let seen = service.shared.everywhere.ask(service.fleet().ok()?).await.ok()?;
-    seen.balancers().filter(|(.., view)| !view.knows_scopes).find_map(|(node, balancer, view)| {
-        let server = target.servers.iter().find(|server| view.carried.contains_key(&server.name))?;
-        let [balancer, key, name] = [balancer, &target.key, &server.name].map(|text| shown::bare(text));
-        Some(format!("{node}/{balancer} is a program or an older agent, and knows {key} only as {name}"))
-    })
+    for (node, balancer, view) in seen.balancers().filter(|(.., view)| !view.knows_scopes) {
+        if let Some(server) = target.servers.iter().find(|server| view.carried.contains_key(&server.name)) {
+            let [balancer, key, name] = [balancer, &target.key, &server.name].map(|text| shown::bare(text));
+            return Some(format!(
+                "{node}/{balancer} is a program or an older agent, and knows {key} only as {name}"
+            ));
+        }
+    }
+    None
 }
 
-/// Fails unless some node knows the backend. `is_order` if it is to get one, which could also be forced.
+/// Fails unless some node knows the backend. For an order, the nodes are asked anew, and the refusal offers `--force`.
 pub(super) async fn known(service: &Service, name: &str, is_order: bool) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
     if fleet.backends().get(name).is_some()

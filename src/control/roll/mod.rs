@@ -37,7 +37,7 @@ use crate::{
     util::shown::{self, listed},
 };
 
-/// The characters of a user's name in the author of a drain.
+/// The most characters of a user's name in the author of a drain.
 const WHO_MAX: usize = 120;
 
 /// The roll that a client's connection has claimed.
@@ -212,7 +212,9 @@ impl ClaimedRoll {
         if new.is_empty() {
             return Ok(RollAnswer { notes, ..RollAnswer::passed() });
         }
-        self.current.entry(word.into()).and_modify(|turn| turn.targets.extend(new.clone()));
+        if let Some(turn) = self.current.get_mut(word) {
+            turn.targets.extend_from_slice(&new);
+        }
         self.drain(&new)?;
         Ok(waiting("it has got another backend"))
     }
@@ -229,9 +231,12 @@ impl ClaimedRoll {
         let answer = if let Some(why) = survey.foreign_order(servers) {
             RollAnswer::new(RollVerdict::Skipped, why)
         } else {
-            let mut usage = survey.usage(servers);
-            if let Some(why) = survey.gap().or_else(|| usage.obstacles.pop()) {
-                return Ok(waiting(why));
+            let usage = survey.usage(servers);
+            if let Some(gap) = survey.gap() {
+                return Ok(waiting(gap));
+            }
+            if let Some(obstacle) = usage.obstacles.last() {
+                return Ok(waiting(obstacle.as_str()));
             }
             RollAnswer { balancers: usage.users.len(), notes: usage.exceptions, ..RollAnswer::passed() }
         };

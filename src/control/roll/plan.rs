@@ -39,12 +39,18 @@ pub(super) async fn turns(
         return Err(format!("a roll takes 1 to {WORDS_MAX} backends; name a pool, a zone or backends").into());
     }
     let mut turns = Vec::new();
-    let mut owners = BTreeMap::new();
+    let mut owners = BTreeMap::<PoolServer, String>::new();
     for word in &words {
-        match survey.turn(word, pool)? {
-            Some(found) if is_new(&found, &mut owners)? => turns.push(found),
-            None if terms.backends.contains(word) => return Err(unknown(service, word, pool).await),
-            Some(_) | None => {}
+        let Some(found) = survey.turn(word, pool)? else {
+            if terms.backends.contains(word) {
+                return Err(unknown(service, word, pool).await);
+            }
+            continue;
+        };
+        // An earlier turn may have all these servers, as with two entries for one address.
+        if found.servers.iter().any(|server| !owners.contains_key(server)) {
+            assign_servers(&found, &mut owners)?;
+            turns.push(found);
         }
     }
     if turns.is_empty() {
@@ -137,12 +143,9 @@ async fn margins(
     Ok(service.fleet()?.margins_at_each(service.cluster(), change).await)
 }
 
-/// Enters a turn's servers into `owners`, unless an earlier turn has them all, as with two entries for one address.
-fn is_new(found: &FoundTurn, owners: &mut BTreeMap<PoolServer, String>) -> Result<bool, Refusal> {
+/// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.
+fn assign_servers(found: &FoundTurn, owners: &mut BTreeMap<PoolServer, String>) -> Result<(), Refusal> {
     let word = &found.turn.backend;
-    if found.servers.iter().all(|server| owners.contains_key(server)) {
-        return Ok(false);
-    }
     for server in &found.servers {
         // The end of one turn would end the other's drain.
         if let Some(other) = owners.insert(server.clone(), word.clone()) {
@@ -150,7 +153,7 @@ fn is_new(found: &FoundTurn, owners: &mut BTreeMap<PoolServer, String>) -> Resul
             return Err(format!("{other} and {word} both take {name} out; name their host instead").into());
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 async fn unknown(service: &Service, word: &str, pool: Option<&str>) -> Refusal {

@@ -124,7 +124,9 @@ impl<'a> Survey<'a> {
             let name = shown::bare(&first.server.name);
             return Err(format!("the address of {name} is not known; add it to the shared list").into());
         }
-        endpoints.iter().try_for_each(check_for_shell)?;
+        for endpoint in &endpoints {
+            check_for_shell(endpoint)?;
+        }
 
         let mut words = BTreeSet::from([own_word]);
         let mut servers: BTreeSet<_> = meant.iter().map(|place| place.server.clone()).collect();
@@ -180,7 +182,7 @@ impl<'a> Survey<'a> {
         if keys_of(servers).iter().any(|key| !self.fleet.drains().status(key).orders.is_empty()) {
             return TurnStanding::Inherited;
         }
-        let mut usage = self.usage(servers);
+        let usage = self.usage(servers);
         // A balancer that has not been heard may use the backend.
         let has_silent =
             !self.seen.silent.is_empty() || self.seen.balancers().any(|(.., view)| view.is_silent);
@@ -188,8 +190,10 @@ impl<'a> Survey<'a> {
             TurnStanding::Working
         } else if !usage.obstacles.is_empty() {
             TurnStanding::Down
+        } else if let Some(why) = usage.exceptions.last() {
+            TurnStanding::Skipped { why: why.clone() }
         } else {
-            usage.exceptions.pop().map_or(TurnStanding::Working, |why| TurnStanding::Skipped { why })
+            TurnStanding::Working
         }
     }
 

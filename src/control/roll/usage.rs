@@ -40,7 +40,9 @@ impl Usage {
             _ if at.silent => self.obstacles.push(line("it does not answer")),
             Some(why) if is_exception => self.exceptions.push(line(why)),
             Some(why) => self.obstacles.push(line(why)),
-            None => _ = self.users.insert(at.place()),
+            None => {
+                self.users.insert(at.place());
+            }
         }
     }
 }

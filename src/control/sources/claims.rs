@@ -63,14 +63,16 @@ impl SourceSeat {
         };
         let cluster = self.service.cluster();
         let now = clock::monotonic();
-        self.claimed_at = (state == SourceState::Writing).then(|| self.claimed_at.unwrap_or(now));
+        self.claimed_at = if state == SourceState::Writing { self.claimed_at.or(Some(now)) } else { None };
         let record = SourceRecord { state, why, found: answer.ok() };
         if self.shared.as_ref().is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER) {
             let options = Options { ttl: Some(LASTS), urgent: true };
             let written = cluster.broadcast_with(StateType::per_node(TYPE), &self.name, &record, options);
-            self.shared = written.ok().map(|_| (record, now));
+            self.shared = written.is_ok().then_some((record, now));
         }
-        self.claimed_at.take_if(|_| self.shared.is_none());
+        if self.shared.is_none() {
+            self.claimed_at = None; // the other nodes have not been told of the claim
+        }
         self.claimed_at.filter(|at| at.elapsed() >= SETTLES || cluster.cluster_size() == 1)
     }
 

@@ -65,9 +65,9 @@ impl SourceFollower {
     #[must_use]
     pub fn listed_addresses(&self) -> Vec<SocketAddr> {
         let Ok(fleet) = self.service.fleet() else { return Vec::new() };
-        fleet
-            .backends()
-            .select(|_, it| it.entry.address.as_ref().filter(|_| it.owner == self.owner)?.parse().ok())
+        fleet.backends().select(|_, it| {
+            if it.owner == self.owner { it.entry.address.as_ref()?.parse().ok() } else { None }
+        })
     }
 
     /// Forgets the progress of drains, which another writer may end and begin again.
@@ -82,10 +82,13 @@ impl SourceFollower {
         self.troubles.clear();
         let service = self.service.clone();
         let Ok(fleet) = service.fleet() else { return false };
-        self.try_step(fleet, found).await.unwrap_or_else(|error| {
-            self.troubles.push(error.to_string());
-            false
-        })
+        match self.try_step(fleet, found).await {
+            Ok(has_more) => has_more,
+            Err(error) => {
+                self.troubles.push(error.to_string());
+                false
+            }
+        }
     }
 
     async fn try_step(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<bool, Error> {
