@@ -74,12 +74,16 @@ pub(super) async fn apply(options: &ApplyOptions, socket: Option<PathBuf>) -> Re
 
 /// Takes the items that fit a part of `len` bytes so far. An empty part takes one in any case.
 fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mut usize) -> Vec<T> {
-    let mut fits = |item: &T| {
+    let mut taken = Vec::new();
+    while let Some(item) = items.peek() {
         let is_first = *len == 0;
         *len += serde_json::to_vec(item).map_or(0, |bytes| bytes.len()) + 1;
-        is_first || *len <= PART_LEN_MAX
-    };
-    std::iter::from_fn(|| items.next_if(&mut fits)).collect()
+        if !is_first && *len > PART_LEN_MAX {
+            break;
+        }
+        taken.extend(items.next());
+    }
+    taken
 }
 
 pub(super) fn applied(answer: &ApplyReport) -> Report {
@@ -95,9 +99,9 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
         lines.extend(added.iter().map(|name| format!("  + {name}")));
         lines.extend(changed.iter().map(|(name, how)| format!("  ~ {name}: {how}")));
         lines.extend(removed.iter().map(|name| format!("  - {name}")));
-        lines.extend(
-            (*undeclared > 0).then(|| format!("  {undeclared} not in the file, which --prune would remove")),
-        );
+        if *undeclared > 0 {
+            lines.push(format!("  {undeclared} not in the file, which --prune would remove"));
+        }
     }
     lines.extend(answer.notes.iter().cloned().chain(orders::consequences(&answer.emptied, &answer.silent)));
     report_of(lines).fields(answer)

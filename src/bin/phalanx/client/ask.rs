@@ -100,8 +100,9 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Sources => Request::Sources {},
         Ask::Roll(options) => roll::request(&options),
         Ask::Drain { which, why, wait, then_close, strict, lasts, force, floor: Floor { below_floor } } => {
-            let [wait, lasts, then_close] =
-                [waited(wait, then_close), lasts, then_close].map(|span| span.as_ref().map(millis));
+            let wait = waited(wait, then_close).as_ref().map(millis);
+            let lasts = lasts.as_ref().map(millis);
+            let then_close = then_close.as_ref().map(millis);
             let (backend, also, zone) = which.into_fields();
             Request::Drain {
                 backend,
@@ -130,7 +131,9 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
             Request::Disable { backend, also, zone, why, who, force, below_floor }
         }
         Ask::Weight { mut words, zone, force, floor: Floor { below_floor } } => {
-            let weight = weight(words.pop().filter(|_| !words.is_empty() || zone.is_some()))?;
+            let last = words.pop();
+            let has_backends = !words.is_empty() || zone.is_some();
+            let weight = weight(if has_backends { last.as_deref() } else { None })?;
             let (backend, also, zone) = Which { backends: words, zone }.into_fields();
             Request::Weight { backend, also, zone, who, weight, force, below_floor }
         }
@@ -178,11 +181,14 @@ fn waited(wait: Option<Option<Duration>>, then_close: Option<Duration>) -> Optio
 }
 
 /// Reads the last word of `weight`; `None` stands for `default`.
-fn weight(word: Option<String>) -> Result<Option<u32>, Failure> {
-    let read = word.and_then(|word| if word == "default" { Some(None) } else { word.parse().ok().map(Some) });
-    read.ok_or_else(|| {
-        Failure::usage("name the backends, and then the weight: use a whole number, or default")
-    })
+fn weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
+    if word == Some("default") {
+        return Ok(None);
+    }
+    match word.map(str::parse::<u32>) {
+        Some(Ok(weight)) => Ok(Some(weight)),
+        _ => Err(Failure::usage("name the backends, and then the weight: use a whole number, or default")),
+    }
 }
 
 /// The value to write: the argument, or standard input for `-`.

@@ -20,20 +20,7 @@ const STATES: [BackendState; 6] = {
 
 pub(super) fn list(answer: &BackendList) -> Report {
     let all = &answer.backends;
-    let count = |state| all.iter().filter(|one| one.state == state).count();
-    let counts = STATES.map(|state| (count(state), state)).into_iter().filter(|(count, _)| *count > 0);
-    let is_kept = |one: &&BackendRow| one.rest.get("held").is_some_and(|held| held["cause"] == "health");
-    let kept = all.iter().filter(is_kept).count();
-    let partly = all.iter().filter(|one| one.state == BackendState::Ready && one.used_at.is_some()).count();
-    let remarks = [(kept, "down, but kept by the floor"), (partly, "not in use at every balancer")];
-    let remarks =
-        remarks.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-    let remarks = remarks.collect::<Vec<_>>().join("; ");
-    let said = |(count, state)| match state {
-        BackendState::Ready if !remarks.is_empty() => format!("{count} {state} ({remarks})"),
-        _ => format!("{count} {state}"),
-    };
-    let counts: Vec<_> = counts.map(said).collect();
+    let counts = counts_by_state(all);
     let colon = if all.is_empty() { "" } else { ": " };
     let mut report = Report::new(format!("{}{colon}{}", plural(all.len(), "backend"), counts.join(", ")));
     if all.is_empty() {
@@ -43,6 +30,40 @@ pub(super) fn list(answer: &BackendList) -> Report {
     sort(&mut sorted);
     report = report.lines(rows(&sorted, usize::MAX, has_colours())).lines(all.iter().flat_map(differences));
     noted(report, answer).fields(answer)
+}
+
+/// The number of backends in each state that occurs, the worst first: `1 down`, `3 ready`.
+fn counts_by_state(all: &[BackendRow]) -> Vec<String> {
+    let remarks = remarks_on_ready(all);
+    let mut counts = Vec::new();
+    for state in STATES {
+        let count = all.iter().filter(|one| one.state == state).count();
+        if count == 0 {
+            continue;
+        }
+        if state == BackendState::Ready && !remarks.is_empty() {
+            counts.push(format!("{count} {state} ({})", remarks.join("; ")));
+        } else {
+            counts.push(format!("{count} {state}"));
+        }
+    }
+    counts
+}
+
+/// Counts the backends that are ready only with a reservation.
+fn remarks_on_ready(all: &[BackendRow]) -> Vec<String> {
+    let mut remarks = Vec::new();
+    // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
+    let is_kept = |one: &&BackendRow| one.rest.get("held").is_some_and(|held| held["cause"] == "health");
+    let kept = all.iter().filter(is_kept).count();
+    if kept > 0 {
+        remarks.push(format!("{kept} down, but kept by the floor"));
+    }
+    let partly = all.iter().filter(|one| one.state == BackendState::Ready && one.used_at.is_some()).count();
+    if partly > 0 {
+        remarks.push(format!("{partly} not in use at every balancer"));
+    }
+    remarks
 }
 
 /// Puts the worst state first.
@@ -139,14 +160,16 @@ pub(super) fn standing(at: &AtBalancer) -> String {
         None => format!("{} open", at.open),
     };
     let mut text = format!("  {}: {answer}", place(at));
-    let unused = at.unused.iter().filter(|unused| unused.cause != UnusedCause::Pending).map(|unused| {
+    let mut notes: Vec<_> = at.differs.iter().chain(&at.unusable).cloned().collect();
+    for unused in at.unused.iter().filter(|unused| unused.cause != UnusedCause::Pending) {
         if unused.is_used_elsewhere {
-            format!("in pool {}, {}", unused.pool, unused.why)
+            notes.push(format!("in pool {}, {}", unused.pool, unused.why));
         } else {
-            unused.why.clone()
+            notes.push(unused.why.clone());
         }
-    });
-    for note in at.differs.iter().chain(&at.unusable).cloned().chain(unused) {
+    }
+    for note in notes {
+        // The answer or an earlier note may say the same in other words.
         if !text.contains(note.trim_start_matches("it is out of date: ").trim_start_matches("it ")) {
             text = format!("{text}; {note}");
         }
@@ -195,14 +218,14 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
 pub(super) fn one(mut answer: BackendList) -> Report {
     let shown = answer.backends.pop().unwrap_or_default();
     let said = |text: &str| if text.is_empty() { String::new() } else { format!(": {text}") };
-    let since = shown
-        .since
-        .as_ref()
-        .map(|since| format!("  since     {since} ({} ago)", ago(shown.since_ago.as_ref())));
     let mut lines = vec![format!("{} is {}{}", shown.name, shown.state, said(&shown.why))];
-    lines.extend(since);
+    if let Some(since) = &shown.since {
+        lines.push(format!("  since     {since} ({} ago)", ago(shown.since_ago.as_ref())));
+    }
     lines.extend(entry_fields(&shown.entry).map(|(name, value)| format!("  {name:<9} {value}")));
-    lines.extend(shown.source.iter().map(|source| format!("  source    {source}")));
+    if let Some(source) = &shown.source {
+        lines.push(format!("  source    {source}"));
+    }
     for (field, author) in &shown.authors {
         let by = if author.who.is_empty() { String::new() } else { format!(" by {}", author.who) };
         let what = if field == "weight" { "given its weight" } else { field };

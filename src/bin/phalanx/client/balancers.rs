@@ -29,23 +29,22 @@ pub(super) fn rows(all: &[&BalancerRow], colours: bool) -> Vec<String> {
         return Vec::new();
     }
     let heads = ["BALANCER", "CONDITION", "ZONE", "BACKENDS", "OPEN", "DETAIL"];
-    let cells = all.iter().map(|row| {
-        let backends = row.backends.map(|it| it.to_string());
-        let open = row.open.map(|it| it.to_string());
-        let [zone, backends, open] =
-            [row.zone.clone(), backends, open].map(|cell| cell.unwrap_or_else(|| "-".into()));
-        [
-            format!("{}/{}", row.node_id, row.balancer),
-            row.condition.to_string(),
-            zone,
-            backends,
-            open,
-            row.why.clone(),
-        ]
-    });
+    let cells = all.iter().copied().map(cells_of);
     let levels = std::iter::once("")
         .chain(all.iter().map(|row| if row.level == SummaryLevel::Ok { "" } else { row.level.as_str() }));
     levels.zip(table(&heads, cells)).map(|(level, line)| painted(level, &line, colours)).collect()
+}
+
+fn cells_of(row: &BalancerRow) -> [String; 6] {
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
+    [
+        format!("{}/{}", row.node_id, row.balancer),
+        row.condition.to_string(),
+        or_dash(row.zone.clone()),
+        or_dash(row.backends.map(|count| count.to_string())),
+        or_dash(row.open.map(|count| count.to_string())),
+        row.why.clone(),
+    ]
 }
 
 pub(super) fn matches(row: &BalancerRow, filter: &str) -> bool {

@@ -14,8 +14,10 @@ use crate::{
 
 /// Returns whether the request may be sent, after asking the user where that is needed.
 pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Result<bool, Failure> {
+    if !(stdin().is_terminal() && stderr().is_terminal()) {
+        return Ok(true);
+    }
     let (backend, also, zone) = match request.clone() {
-        _ if !(stdin().is_terminal() && stderr().is_terminal()) => return Ok(true),
         Request::Drain { backend, also, zone, below_floor: false, .. }
         | Request::Disable { backend, also, zone, below_floor: false, .. }
         | Request::Weight { backend, also, zone, weight: Some(0), below_floor: false, .. } => {
@@ -42,5 +44,6 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     agent.check_write(if matches!(request, Request::Drain { .. }) { DRAINS } else { BACKENDS }).await?;
     eprint!("{taken} the last ready backend of {}. Continue? [y/N] ", emptied.join(" and "));
     let mut answer = String::new();
-    Ok(stdin().read_line(&mut answer).is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    let read = stdin().read_line(&mut answer);
+    Ok(read.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

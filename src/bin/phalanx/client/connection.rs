@@ -89,15 +89,7 @@ impl Agent {
             let stream = match UnixStream::connect(place).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    faults.push(match error.kind() {
-                        io::ErrorKind::NotFound => format!("{shown}: there is no socket"),
-                        _ if is_something_else(place) => format!("{shown}: it is not a socket"),
-                        io::ErrorKind::ConnectionRefused => format!("{shown}: its agent is gone"),
-                        io::ErrorKind::PermissionDenied => {
-                            format!("{shown}: it is another user's (try sudo, or join the group of socket-readers)")
-                        }
-                        _ => format!("{shown}: {error}"),
-                    });
+                    faults.push(format!("{shown}: {}", why_unconnected(place, &error)));
                     continue;
                 }
             };
@@ -153,9 +145,10 @@ impl Agent {
             _ => self.patience,
         };
         loop {
-            let line = timeout(patience, self.next()).await;
-            let late = || failed(&format!("no answer within {} s", patience.as_secs()));
-            match line.map_err(|_| late())?? {
+            let Ok(line) = timeout(patience, self.next()).await else {
+                return Err(failed(&format!("no answer within {} s", patience.as_secs())));
+            };
+            match line? {
                 AnswerLine::Item(item) => take(item),
                 AnswerLine::End(end) => return Ok(end),
             }
@@ -164,8 +157,11 @@ impl Agent {
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<(), Failure> {
         let mut fields = serde_json::to_value(request).map_err(|error| failed(&error))?;
-        if self.is_older && !matches!(request, Request::Drain { .. } | Request::Disable { .. }) {
-            fields.as_object_mut().map(|fields| fields.remove("who"));
+        if self.is_older
+            && !matches!(request, Request::Drain { .. } | Request::Disable { .. })
+            && let Value::Object(fields) = &mut fields
+        {
+            fields.remove("who");
         }
         let mut line = fields.to_string().into_bytes();
         line.push(b'\n');
@@ -224,6 +220,18 @@ impl RefusalLine {
 
 fn failed(error: &impl std::fmt::Display) -> Failure {
     Failure::unheard(format!("the connection to the agent failed ({error}); see its log"))
+}
+
+fn why_unconnected(place: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound => "there is no socket".into(),
+        _ if is_something_else(place) => "it is not a socket".into(),
+        io::ErrorKind::ConnectionRefused => "its agent is gone".into(),
+        io::ErrorKind::PermissionDenied => {
+            "it is another user's (try sudo, or join the group of socket-readers)".into()
+        }
+        _ => error.to_string(),
+    }
 }
 
 /// Whether the path exists but is not a socket. `connect` gives the same error as for a stale socket.

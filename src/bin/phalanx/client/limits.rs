@@ -93,10 +93,12 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
         return report.next("phalanx limits").no();
     }
     let rows = answer.rules.iter().map(|row| {
-        let [used, remaining, full_in, keeper] = row.usage.as_ref().map_or_else(
-            || ["-"; 4].map(String::from),
-            |it| [it.used.to_string(), it.remaining.to_string(), rounded_up(it.full_in), it.keeper.clone()],
-        );
+        let [used, remaining, full_in, keeper] = match &row.usage {
+            Some(it) => {
+                [it.used.to_string(), it.remaining.to_string(), rounded_up(it.full_in), it.keeper.clone()]
+            }
+            None => ["-"; 4].map(String::from),
+        };
         [row.rule.name.clone(), rate(&row.rule), scope(&row.rule).into(), used, remaining, full_in, keeper]
     });
     report.lines(table(&["RULE", "RATE", "FOR", "USED", "REMAINING", "FULL IN", "KEEPER"], rows))
@@ -130,9 +132,12 @@ const fn scope(rule: &RuleRow) -> &'static str {
 fn list(answer: &LimitList) -> Report {
     let LimitList { rules, limited, .. } = answer;
     let dry = limited.iter().filter(|one| one.dry_run).count();
-    let mut summary =
-        format!("{}, {} limited now", plural(rules.len(), "rule"), plural(limited.len() - dry, "key"));
-    summary.extend((dry > 0).then(|| format!(", {dry} over a dry run")));
+    let of_dry_runs = if dry > 0 { format!(", {dry} over a dry run") } else { String::new() };
+    let summary = format!(
+        "{}, {} limited now{of_dry_runs}",
+        plural(rules.len(), "rule"),
+        plural(limited.len() - dry, "key")
+    );
     let mut report = Report::new(summary);
     if rules.is_empty() {
         report =

@@ -3,7 +3,7 @@
 use std::{
     fmt::Write as _,
     fs::File,
-    io::{Read as _, stdin},
+    io::{self, Read, stdin},
     path::Path,
 };
 
@@ -41,16 +41,11 @@ pub(super) struct ListFile {
 impl ListFile {
     /// Reads a file, or the standard input for `-`.
     pub(super) fn read(path: &Path) -> Result<(Self, DeclaredList), String> {
-        let mut bytes = Vec::new();
-        let (name, read) = if path == Path::new("-") {
-            ("the standard input".into(), stdin().take(FILE_LEN_MAX + 1).read_to_end(&mut bytes))
-        } else {
-            (
-                shown::path(path),
-                File::open(path).and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)),
-            )
-        };
-        if read.map_err(|error| format!("{name}: it cannot be read ({error})"))? as u64 > FILE_LEN_MAX {
+        let is_input = path == Path::new("-");
+        let name = if is_input { "the standard input".into() } else { shown::path(path) };
+        let read = if is_input { read_bounded(stdin()) } else { File::open(path).and_then(read_bounded) };
+        let bytes = read.map_err(|error| format!("{name}: it cannot be read ({error})"))?;
+        if bytes.len() as u64 > FILE_LEN_MAX {
             return Err(format!("{name}: it has more than {} MiB, which is the limit", FILE_LEN_MAX >> 20));
         }
         let text = decoded(&bytes).map_err(|fault| format!("{name} {fault}"))?;
@@ -107,6 +102,13 @@ impl ListFile {
     }
 }
 
+/// Reads at most one byte more than the longest file has.
+fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 /// Rewords the parser's messages for the usual slips.
 fn explained(message: &str) -> String {
     let rewordings = [
@@ -153,7 +155,7 @@ pub(super) fn written(list: &DeclaredList) -> String {
         write_table(&mut text, "backend", &values);
         for (label, value) in labels.iter() {
             let label = if label.contains(['.', '/']) { quoted(label) } else { label.clone() };
-            let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // a string takes everything
+            let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // cannot fail
         }
     }
     for DeclaredRule { name, keys, rate, shared, dry_run, debt, .. } in &list.limits {
@@ -175,7 +177,9 @@ pub(super) fn written(list: &DeclaredList) -> String {
 fn write_table(text: &mut String, name: &str, values: &[(&str, Option<String>)]) {
     text.extend(["\n[[", name, "]]\n"]);
     for (key, value) in values {
-        text.extend(value.iter().flat_map(|value| [key, " = ", value, "\n"]));
+        if let Some(value) = value {
+            let _ = writeln!(text, "{key} = {value}"); // cannot fail
+        }
     }
 }
 
@@ -185,7 +189,9 @@ fn quoted(text: &str) -> String {
     for letter in text.chars() {
         match letter {
             '"' | '\\' => quoted.extend(['\\', letter]),
-            _ if letter.is_control() => _ = write!(quoted, "\\u{:04X}", u32::from(letter)),
+            _ if letter.is_control() => {
+                let _ = write!(quoted, "\\u{:04X}", u32::from(letter)); // cannot fail
+            }
             _ => quoted.push(letter),
         }
     }

@@ -22,6 +22,7 @@ mod top;
 mod watch;
 
 use std::{
+    io,
     path::{Path, PathBuf},
     pin::Pin,
     process::ExitCode,
@@ -30,7 +31,7 @@ use std::{
 #[cfg(feature = "ui")]
 pub(crate) use phalanx::control::json;
 pub(crate) use phalanx::control::protocol;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
     connection::Agent,
@@ -56,8 +57,9 @@ pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
         let answer: InfoAnswer = agent.ask_for(&Request::Info {}).await.ok()?;
         answer.info.config
     });
-    let same = |one: &Path, other: &Path| Some(one.canonicalize().ok()? == other.canonicalize().ok()?);
-    file.is_some_and(|file| same(Path::new(&file), config) == Some(true))
+    let Some(file) = file else { return false };
+    let Ok(running) = Path::new(&file).canonicalize() else { return false };
+    config.canonicalize().is_ok_and(|config| config == running)
 }
 
 async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
@@ -85,14 +87,19 @@ fn stop_signal() -> Pin<Box<dyn Future<Output = ()>>> {
     let interrupt = signal(SignalKind::interrupt());
     let terminate = signal(SignalKind::terminate());
     Box::pin(async move {
-        // Without a handler, the signal's default action ends the process.
-        let heard = async |signal: std::io::Result<tokio::signal::unix::Signal>| match signal {
-            Ok(mut signal) => drop(signal.recv().await),
-            Err(_) => std::future::pending().await,
-        };
         tokio::select! {
-            () = heard(interrupt) => {}
-            () = heard(terminate) => {}
+            () = received(interrupt) => {}
+            () = received(terminate) => {}
         }
     })
+}
+
+async fn received(signal: io::Result<Signal>) {
+    match signal {
+        Ok(mut signal) => {
+            signal.recv().await;
+        }
+        // Without a handler, the signal's default action ends the process.
+        Err(_) => std::future::pending().await,
+    }
 }

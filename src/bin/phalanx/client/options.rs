@@ -530,7 +530,10 @@ fn label(text: &str) -> Result<(String, String), &'static str> {
 pub(crate) struct RuleRate(pub(crate) Option<Rate>);
 
 fn rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
-    (text != "unlimited").then(|| text.parse()).transpose().map(RuleRate)
+    if text == "unlimited" {
+        return Ok(RuleRate(None));
+    }
+    Ok(RuleRate(Some(text.parse()?)))
 }
 
 pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {

@@ -92,16 +92,9 @@ pub(super) fn frozen(answer: &FreezeState) -> Report {
 
 /// The report of a command that edits the shared list.
 pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
-    let field = |(name, value): (&str, String)| match name {
-        "disabled" if value.is_empty() => "disabled".into(),
-        "disabled" => format!("disabled: {value}"),
-        "address" => value,
-        "below_floor" => "even below the floor".into(),
-        name => format!("{name} {value}"),
-    };
     let mut lines = Vec::new();
     for EntryChange { backend, entry, changed, state, held, notes, .. } in answer.all() {
-        let fields: Vec<_> = entry_fields(entry).map(field).collect();
+        let fields: Vec<_> = entry_fields(entry).map(|(name, value)| field_text(name, value)).collect();
         let said =
             if fields.is_empty() { "as configured at each balancer".into() } else { fields.join(", ") };
         lines.push(format!("{backend}: {said}{}", if *changed { "" } else { " (unchanged)" }));
@@ -113,6 +106,16 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
     report_of(lines).fields(answer)
+}
+
+fn field_text(name: &str, value: String) -> String {
+    match name {
+        "disabled" if value.is_empty() => "disabled".into(),
+        "disabled" => format!("disabled: {value}"),
+        "address" => value,
+        "below_floor" => "even below the floor".into(),
+        name => format!("{name} {value}"),
+    }
 }
 
 /// Prints a drain's progress to standard error, if that is a terminal.
@@ -181,20 +184,23 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
     let unnamed =
         progress.unknown.iter().filter(|(node, _)| balancers().all(|at| at.node_id != node.as_str()));
     lines.extend(unnamed.map(|(node, why)| format!("  {node}: unknown, because {why}")));
-    lines.extend(
-        (!lost.is_empty())
-            .then(|| format!("  {} never confirmed, and may still send it requests", lost.join(", "))),
-    );
+    if !lost.is_empty() {
+        lines.push(format!("  {} never confirmed, and may still send it requests", lost.join(", ")));
+    }
     lines
 }
 
 pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
-    let line = |Undrained { backend, undrained, state, .. }: &Undrained| match state {
-        _ if !undrained => format!("{backend} was not drained"),
-        BackendState::Ready => format!("{backend} takes requests again"),
-        state => format!("{backend} is undrained, but still {state}"),
-    };
-    let lines = answer.all().flat_map(|one| std::iter::once(line(one)).chain(ended(one)));
+    let mut lines = Vec::new();
+    for one in answer.all() {
+        let backend = &one.backend;
+        lines.push(match one.state {
+            _ if !one.undrained => format!("{backend} was not drained"),
+            BackendState::Ready => format!("{backend} takes requests again"),
+            state => format!("{backend} is undrained, but still {state}"),
+        });
+        lines.extend(ended(one));
+    }
     let mut report = report_of(lines).fields(answer);
     if let Some(one) = answer.all().find(|one| one.undrained && one.state != BackendState::Ready) {
         report = report.next(format!("phalanx backends show {}", words(std::iter::once(&one.backend))));

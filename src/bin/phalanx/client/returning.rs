@@ -38,7 +38,10 @@ pub(super) async fn wait(
         }
         Ok::<_, Failure>(())
     };
-    timeout(limit, polling).await.unwrap_or(Ok(()))?;
+    // After a timeout, the report lists the last obstacles.
+    if let Ok(polled) = timeout(limit, polling).await {
+        polled?;
+    }
 
     let named = words(keys.iter().copied());
     let mut lines = vec![if obstacles.is_empty() {
@@ -79,7 +82,9 @@ fn is_meant(row: &BackendRow, key: &str) -> bool {
         || servers.any(|server| server.scopes().any(|scope| scope == key))
 }
 
-/// A backup is back once it could take over.
+/// The reason why a balancer does not use a backend yet. A backup is back once it could take over.
+///
+/// A roll has another rule: it looks only at the pools of a turn, and does not wait for a backend that is set aside.
 fn obstacle_at(at: &AtBalancer) -> Option<&str> {
     if at.silent {
         Some("it does not answer")

@@ -50,7 +50,7 @@ fn member((node, member): (&NodeId, &MemberRole)) -> [String; 6] {
         if member.is_live { "yes" } else { "no" }.into(),
         member.grants.to_string(),
         member.roles.map_or_else(|| "off or older".into(), |roles| roles.to_string()),
-        or_dash(member.roles.map(|_| member.orphans.to_string()).unwrap_or_default()),
+        if member.roles.is_some() { member.orphans.to_string() } else { "-".into() },
         listed(member.guard_types.iter().map(String::as_str)),
     ]
 }
@@ -59,24 +59,22 @@ fn reviewed(orders: &[ReviewedOrder], what: &str) -> Vec<String> {
     if orders.is_empty() {
         return Vec::new();
     }
-    let row = |order: &ReviewedOrder| {
-        [
-            order.state_type.clone(),
-            order.key.clone(),
-            if order.deleted { "removal" } else { "write" }.into(),
-            order.writer.to_string(),
-            listed(order.holders.iter().map(NodeId::as_str)),
-        ]
-    };
     let mut lines = vec![String::new(), format!("{} {what}", plural(orders.len(), "order"))];
-    lines.extend(table(&["TYPE", "KEY", "CHANGE", "WRITER", "HOLDERS"], orders.iter().map(row)));
+    lines.extend(table(&["TYPE", "KEY", "CHANGE", "WRITER", "HOLDERS"], orders.iter().map(order_row)));
     lines
 }
 
-fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    or_dash(names.collect::<Vec<_>>().join(","))
+fn order_row(order: &ReviewedOrder) -> [String; 5] {
+    [
+        order.state_type.clone(),
+        order.key.clone(),
+        if order.deleted { "removal" } else { "write" }.into(),
+        order.writer.to_string(),
+        listed(order.holders.iter().map(NodeId::as_str)),
+    ]
 }
 
-fn or_dash(cell: String) -> String {
+fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let cell = names.collect::<Vec<_>>().join(",");
     if cell.is_empty() { "-".into() } else { cell }
 }

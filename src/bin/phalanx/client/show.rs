@@ -21,7 +21,7 @@ pub(super) fn has_colours() -> bool {
 
 /// Makes untrusted text safe to print on one line.
 pub(super) fn clean(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() || turns(c) { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if c.is_control() || can_disguise(c) { '\u{fffd}' } else { c }).collect()
 }
 
 /// Makes a report of lines that may hold text of peers.
@@ -31,7 +31,7 @@ pub(super) fn report_of(lines: impl IntoIterator<Item = String>) -> Report {
 }
 
 /// Whether a character is a line separator or a bidirectional control, which could disguise a line.
-fn turns(c: char) -> bool {
+fn can_disguise(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -76,16 +76,17 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
     let last = heads.len() - 1;
     let widths: Vec<_> =
         (0..last).map(|column| all.iter().map(|row| width(&row[column])).max().unwrap_or_default()).collect();
-    let line = |row: &Vec<String>| {
+    let mut lines = Vec::new();
+    for row in &all {
         let mut line = String::new();
         for (cell, widest) in row.iter().zip(&widths) {
             line += cell;
             line += &" ".repeat(widest - width(cell) + 2);
         }
         line += &row[last];
-        line.trim_end().to_owned()
-    };
-    all.iter().map(line).collect()
+        lines.push(line.trim_end().to_owned());
+    }
+    lines
 }
 
 pub(super) const MEMBER: [&str; 8] = ["NODE", "STATUS", "ZONE", "ADDRESS", "RTT", "SEEN", "PROBE", "TAGS"];
@@ -186,13 +187,13 @@ pub(super) fn painted(status: &str, line: &str, has_colours: bool) -> String {
 
 /// How many nodes have each status: `3 alive, 1 dead`.
 pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a MemberPart> + Clone)) -> String {
-    let count = |status: &str| members.clone().filter(|member| member.status == status).count();
-    let counts = ["alive", "suspect", "dead", "left"].map(|status| (status, count(status)));
-    let counts: Vec<_> = counts
-        .iter()
-        .filter(|(status, count)| *count > 0 || *status == "alive")
-        .map(|(status, count)| format!("{count} {status}"))
-        .collect();
+    let mut counts = Vec::new();
+    for status in ["alive", "suspect", "dead", "left"] {
+        let count = members.clone().filter(|member| member.status == status).count();
+        if count > 0 || status == "alive" {
+            counts.push(format!("{count} {status}"));
+        }
+    }
     counts.join(", ")
 }
 

@@ -1,7 +1,7 @@
 //! `phalanx top`: the live view in a terminal. Without a terminal, it prints everything once.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{Read, stdin},
     path::PathBuf,
     time::Duration,
@@ -66,7 +66,9 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     let mut watch = None;
     if asked.ask(&Request::Events { limit: 1 }).await.is_err() {
         let request = Request::Watch { state_type: None, nodes: true, backends: false };
-        watch.insert(Agent::connect_patiently(socket).await?).send(&request).await?;
+        let mut agent = Agent::connect_patiently(socket).await?;
+        agent.send(&request).await?;
+        watch = Some(agent);
     }
     let mut picture = Picture { info, filter, ..Picture::default() };
     let (sender, mut answers) = mpsc::channel(1);
@@ -96,7 +98,10 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             Some(key) = keys.recv() => match key {
                 key if picture.is_typing => picture.type_key(key),
                 b'q' | b'Q' => return Ok(()),
-                b'/' => (picture.is_typing, picture.first) = (true, 0),
+                b'/' => {
+                    picture.is_typing = true;
+                    picture.first = 0;
+                }
                 b'\t' => picture.first = (picture.first + 1) % PARTS,
                 _ => {}
             },
@@ -230,8 +235,13 @@ impl Picture {
     fn type_key(&mut self, key: u8) {
         match key {
             b'\n' | b'\r' => self.is_typing = false,
-            0x1b => (self.is_typing, self.filter) = (false, String::new()),
-            0x08 | 0x7f => _ = self.filter.pop(),
+            0x1b => {
+                self.is_typing = false;
+                self.filter.clear();
+            }
+            0x08 | 0x7f => {
+                self.filter.pop();
+            }
             b' '..=b'~' => self.filter.push(key.into()),
             _ => {}
         }
@@ -248,7 +258,9 @@ impl Picture {
         let mut lines: Vec<_> =
             wrapped(&summary, columns).iter().map(|line| painted(level, line, colours)).collect();
         lines.push(format!("{node} of cluster {cluster}: {counted}"));
-        lines.extend((self.silent >= GREETING_WITHIN).then(|| no_answer_for(self.silent)));
+        if self.silent >= GREETING_WITHIN {
+            lines.push(no_answer_for(self.silent));
+        }
         lines.extend(wrapped(&zones(&self.members), columns).into_iter().take(rows / PART_ROWS));
         let most = rows.saturating_sub(1); // the last row lists the keys
         lines.extend(self.balancers(most.saturating_sub(lines.len()) / 4, colours));
@@ -296,11 +308,9 @@ impl Picture {
         }
         let mut pools = BTreeMap::<&str, Vec<&BackendRow>>::new();
         for one in &self.backends {
-            let own = one.pools.iter().chain(one.entry.pool.iter().filter(|pool| !one.pools.contains(*pool)));
-            let own: Vec<_> = own.map(String::as_str).collect();
-            (if own.is_empty() { vec![""] } else { own })
-                .into_iter()
-                .for_each(|pool| pools.entry(pool).or_default().push(one));
+            for pool in pools_of(one) {
+                pools.entry(pool).or_default().push(one);
+            }
         }
         let mut groups = Vec::new();
         for (pool, mut all) in pools {
@@ -310,9 +320,9 @@ impl Picture {
             backends::sort(&mut all);
             let name =
                 if pool.is_empty() { "without a pool".into() } else { format!("pool {}", clean(pool)) };
-            groups.extend(
-                (!all.is_empty()).then(|| (format!("{name}: {ready} of {size} ready"), ready == size, all)),
-            );
+            if !all.is_empty() {
+                groups.push((format!("{name}: {ready} of {size} ready"), ready == size, all));
+            }
         }
         groups.sort_by_key(|(heading, is_whole, _)| (*is_whole, !heading.starts_with("pool")));
         let all: Vec<_> = groups.iter().flat_map(|(.., all)| all.iter().copied()).collect();
@@ -329,15 +339,11 @@ impl Picture {
         groups.truncate((room / 3).max(1));
         let more =
             (count > groups.len()).then(|| format!("and {}", plural(count - groups.len(), "more pool")));
-        let group = |(heading, _, all): (String, bool, Vec<_>)| Group {
-            heading,
-            rows: rows.by_ref().take(all.len()).collect(),
-            count: all.len(),
-        };
-        lines.extend(shared_out(
-            groups.into_iter().map(group).collect(),
-            room.saturating_sub(usize::from(more.is_some())),
-        ));
+        let mut shown = Vec::new();
+        for (heading, _, all) in groups {
+            shown.push(Group { heading, rows: rows.by_ref().take(all.len()).collect(), count: all.len() });
+        }
+        lines.extend(shared_out(shown, room.saturating_sub(usize::from(more.is_some()))));
         lines.extend(more);
         lines
     }
@@ -345,8 +351,8 @@ impl Picture {
     fn balancers(&self, room: usize, colours: bool) -> Vec<String> {
         let all: Vec<_> = self.balancers.iter().filter(|row| balancers::matches(row, &self.filter)).collect();
         let mut rows = indented(balancers::rows(&all, colours));
-        let group = rows.next().map(|heading| Group { heading, rows: rows.collect(), count: all.len() });
-        shared_out(group.into_iter().collect(), room)
+        let Some(heading) = rows.next() else { return Vec::new() };
+        shared_out(vec![Group { heading, rows: rows.collect(), count: all.len() }], room)
     }
 
     fn state(&self, room: usize) -> Vec<String> {
@@ -394,6 +400,16 @@ impl Picture {
         let rows = indented(table(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"], cells));
         std::iter::once("Replication latency:".into()).chain(rows).collect()
     }
+}
+
+/// The pools under which a backend is shown. The empty name stands for no pool.
+fn pools_of(one: &BackendRow) -> BTreeSet<&str> {
+    // An older agent names a pool only in the entry.
+    let mut pools: BTreeSet<_> = one.pools.iter().chain(&one.entry.pool).map(String::as_str).collect();
+    if pools.is_empty() {
+        pools.insert("");
+    }
+    pools
 }
 
 /// Each zone's members by status: `zone ams: 9 alive, 1 dead; zone fra: 10 alive`.

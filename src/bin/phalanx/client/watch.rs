@@ -48,10 +48,10 @@ pub(super) async fn refresh(
 ) -> Result<(), Failure> {
     let request = request(ask, json)?;
     let mut stop = stop_signal();
-    let mut screen = (!json).then(Screen::open);
+    let mut screen = if json { None } else { Some(Screen::open()) };
     let mut ticks = tokio::time::interval(every);
     let mut before = None;
-    let mut lines = Vec::new();
+    let mut lines: Vec<String> = Vec::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
@@ -75,7 +75,9 @@ pub(super) async fn refresh(
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(GREETING_WITHIN) => {
                     silent += GREETING_WITHIN;
-                    if let Some(screen) = screen.as_mut().filter(|_| !lines.is_empty()) {
+                    if let Some(screen) = &mut screen
+                        && !lines.is_empty()
+                    {
                         let shown = [&lines[..], &[no_answer_for(silent)]].concat();
                         is_read(screen.draw(&shown))?;
                     }

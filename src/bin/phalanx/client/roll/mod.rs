@@ -164,13 +164,19 @@ impl Runner {
             return Err(failure.clone());
         }
         let answer = self.commands.passing_signals(self.agent.ask_for(request)).await;
-        self.lost = answer.as_ref().err().filter(|failure| failure.is_unheard()).cloned();
+        if let Err(failure) = &answer
+            && failure.is_unheard()
+        {
+            self.lost = Some(failure.clone());
+        }
         answer
     }
 
     fn start(&mut self, roll: &mut Roll, at: usize, line: &str, endpoint: &RollEndpoint) {
         match self.spawn(line, endpoint) {
-            Ok(command) => _ = self.commands.running.insert(at, command),
+            Ok(command) => {
+                self.commands.running.insert(at, command);
+            }
             Err(error) => roll.on_exit(at, Err(format!("cannot be started ({error})")), self.began.elapsed()),
         }
     }

@@ -1,4 +1,4 @@
-//! The last words of a roll: its plan, its success, or what it has left and the command that goes on.
+//! The final report of a roll: its plan, its success, or the backends that remain and the command that rolls them.
 
 use std::path::Path;
 
@@ -24,11 +24,12 @@ pub(super) fn plan(RollAnswer { turns, notes, .. }: &RollAnswer, options: &RollO
         };
         lines.push(format!("{} ({number} of {}){remark}", turn.backend, turns.len()));
         if !matches!(turn.standing, TurnStanding::Skipped { .. }) {
-            lines
-                .extend(turn.endpoints.first().map(|it| format!("  run   {}", invocation(&options.run, it))));
-            lines.extend(
-                turn.endpoints.iter().map(|it| format!("  ready {}", invocation(&options.ready, it))),
-            );
+            if let Some(first) = turn.endpoints.first() {
+                lines.push(format!("  run   {}", invocation(&options.run, first)));
+            }
+            for endpoint in &turn.endpoints {
+                lines.push(format!("  ready {}", invocation(&options.ready, endpoint)));
+            }
         }
     }
     lines.extend(notes.iter().map(|rival| format!("it cannot begin while {rival}")));

@@ -147,7 +147,7 @@ impl Roll {
         turn.is_busy = false;
         match (turn.stage, result) {
             (Stage::Run, Ok(())) => {
-                self.finish(at, "run", self.turns[at].timed("run", now), now);
+                self.finish(at, "run", self.turns[at].timed("run", now), Vec::new(), now);
                 self.turns[at].enter(Stage::Ready, now);
             }
             (Stage::Run, Err(fault)) => {
@@ -177,13 +177,13 @@ impl Roll {
             }
             RollStep::Drain => Stage::Asking(RollStep::Drained),
             RollStep::Drained => {
-                self.finish(at, "drain", self.turns[at].timed("drained", now), now).notes = answer.notes;
+                self.finish(at, "drain", self.turns[at].timed("drained", now), answer.notes, now);
                 Stage::Run
             }
             RollStep::Undrain => Stage::Asking(RollStep::InUse),
             RollStep::InUse => {
                 let text = format!("in use at {}", plural(answer.balancers, "balancer"));
-                self.finish(at, "use", text, now).notes = answer.notes;
+                self.finish(at, "use", text, answer.notes, now);
                 Stage::Done
             }
             _ => Stage::Untouched, // the drain is withdrawn
@@ -194,11 +194,11 @@ impl Roll {
     fn skip(&mut self, at: usize, step: RollStep, why: &str, now: Duration) {
         match step {
             RollStep::Room => {
-                self.finish(at, "skip", format!("skipped: {why}"), now);
+                self.finish(at, "skip", format!("skipped: {why}"), Vec::new(), now);
                 self.turns[at].enter(Stage::Skipped, now);
             }
             RollStep::InUse => {
-                self.finish(at, "keep", format!("kept out: {why}"), now);
+                self.finish(at, "keep", format!("kept out: {why}"), Vec::new(), now);
                 self.turns[at].enter(Stage::Done, now);
             }
             _ => self.leave(at, "stays drained"),
@@ -228,7 +228,7 @@ impl Roll {
         turn.obstacle = format!("--ready has not passed for {}", span(self.pace.steady));
         let ready_since = *turn.ready_since.get_or_insert(now);
         if now >= ready_since + self.pace.steady {
-            self.finish(at, "ready", self.turns[at].timed("ready", now), now);
+            self.finish(at, "ready", self.turns[at].timed("ready", now), Vec::new(), now);
             self.turns[at].enter(Stage::Asking(RollStep::Undrain), now);
         }
     }
@@ -305,10 +305,9 @@ impl Roll {
         self.turns.iter().filter(|turn| turn.is_active())
     }
 
-    fn finish(&mut self, at: usize, name: &'static str, text: String, now: Duration) -> &mut FinishedStep {
+    fn finish(&mut self, at: usize, name: &'static str, text: String, notes: Vec<String>, now: Duration) {
         let took = self.turns[at].time_in_step(now);
-        self.finished.push(FinishedStep { turn: at, name, took, text, notes: Vec::new() });
-        self.finished.last_mut().expect("a step was just added")
+        self.finished.push(FinishedStep { turn: at, name, took, text, notes });
     }
 
     fn leave(&mut self, at: usize, fate: &str) {
