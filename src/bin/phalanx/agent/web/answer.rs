@@ -54,7 +54,7 @@ impl HttpAnswer {
 pub(super) enum Content {
     /// `None` once it was handed over.
     Whole(Option<Bytes>),
-    #[cfg_attr(not(feature = "ui"), expect(dead_code, reason = "the live view alone answers so"))]
+    #[cfg_attr(not(feature = "ui"), expect(dead_code, reason = "only the live view streams"))]
     Live {
         pieces: mpsc::Receiver<Bytes>,
         /// Signalled for each chunk that hyper takes, which it does only while the client reads.
@@ -64,7 +64,8 @@ pub(super) enum Content {
 
 impl Content {
     fn whole(content: impl Into<Bytes>) -> Self {
-        Self::Whole(Some(content.into()).filter(|content: &Bytes| !content.is_empty()))
+        let content: Bytes = content.into();
+        Self::Whole(if content.is_empty() { None } else { Some(content) })
     }
 }
 

@@ -143,7 +143,8 @@ impl Site {
                     return Some(listener);
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut has_warned, true) {
+                    if !has_warned {
+                        has_warned = true;
                         let what = self.name();
                         let at = self.address;
                         tracing::warn!(

@@ -147,19 +147,18 @@ struct BackendsMessage {
 /// The first backends, with counts that cover all of them. Ready backends without a remark are left out first.
 fn backends(mut list: BackendList) -> Value {
     let is_ready = |backend: &BackendRow| backend.state == BackendState::Ready;
-    let has_remark = |backend: &BackendRow| {
-        !backend.why.is_empty()
-            || backend
-                .balancers
-                .iter()
-                .any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
-    };
     list.backends.sort_by_key(|backend| (is_ready(backend), !has_remark(backend)));
     let pools = pools(&list.backends);
     let count = list.backends.len();
     let ready = list.backends.iter().filter(|backend| is_ready(backend)).count();
     list.backends.truncate(BACKENDS_MAX);
     json!(BackendsMessage { list, count, ready, pools })
+}
+
+fn has_remark(backend: &BackendRow) -> bool {
+    let mut balancers = backend.balancers.iter();
+    !backend.why.is_empty()
+        || balancers.any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
 }
 
 /// Counts the backends of each pool. Those without a pool are counted under the name `null`.
@@ -451,7 +450,8 @@ mod tests {
     fn pools_count_the_backends_that_are_left_out() {
         let backend = |state, pools: &[&str]| {
             let mut row = BackendRow::default();
-            (row.state, row.pools) = (state, pools.iter().map(ToString::to_string).collect());
+            row.state = state;
+            row.pools = pools.iter().map(ToString::to_string).collect();
             row
         };
         let mut list = BackendList::default();
