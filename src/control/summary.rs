@@ -179,9 +179,7 @@ impl Seen {
         if !self.rolls.is_empty() {
             line.add(Level::Ok, listed(&self.rolls));
         }
-        let text = line.parts.join("; ");
-        let first = text.chars().next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();
-        (line.level, first + text.get(1..).unwrap_or_default())
+        (line.level, capitalised(&line.parts.join("; ")))
     }
 
     /// Names the zones whose alive members are all reached through others, and then the remaining such members.
@@ -290,6 +288,12 @@ impl SummaryLine {
     }
 }
 
+fn capitalised(text: &str) -> String {
+    let mut letters = text.chars();
+    let Some(first) = letters.next() else { return String::new() };
+    first.to_uppercase().chain(letters).collect()
+}
+
 fn plural(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
@@ -310,6 +314,14 @@ mod tests {
         let nodes = nodes(&[alive(2, "fra"), alive(2, "lon")]);
         let text = "1 zone reached only through lb-0: lon; 1 node reached only through lb-0: lb-1; all 4 nodes alive";
         assert_eq!(Seen { nodes, reached_through, ..Seen::default() }.summary(), (Level::Warn, text.into()));
+    }
+
+    #[test]
+    fn a_summary_that_begins_with_a_letter_of_several_bytes_stays_whole() {
+        let certificates = vec![(Level::Warn, "émetteur".into())];
+        let nodes = nodes(&[(NodeStatus::Alive, 2, "")]);
+        let (_, text) = Seen { nodes, certificates, ..Seen::default() }.summary();
+        assert_eq!(text, "Émetteur; all 2 nodes alive");
     }
 
     #[test]
