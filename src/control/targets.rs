@@ -370,7 +370,8 @@ mod tests {
         let server = |text: &&str| {
             let (scope, address) = text.split_once(' ').unwrap();
             let (pool, name) = scope.split_once('/').unwrap();
-            let (address, is_dynamic) = (address.parse().ok(), name.starts_with("dns"));
+            let address = address.parse().ok();
+            let is_dynamic = name.starts_with("dns");
             PoolServer { pool: pool.into(), name: name.into(), address, is_dynamic, ..PoolServer::default() }
         };
         servers.iter().map(server).collect()
@@ -406,8 +407,8 @@ mod tests {
 
     #[test]
     fn a_name_ends_the_orders_for_the_scopes_of_its_one_machine() {
-        let (one, two) =
-            (["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"], ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"]);
+        let one = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"];
+        let two = ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"];
         for (servers, standing, ended) in [
             (one, &["api/a"][..], "api/a"),
             (one, &["a", "10.0.0.1:80"], "a 10.0.0.1:80"),
