@@ -3,15 +3,16 @@
 //! minijinja's fuel pays for an instruction or for 64 bytes. But it charges a list only for its own slots, so a list that holds
 //! another one many times is cheap to build and endless to print. Such values are charged here for all that they hold.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use minijinja::{Error, ErrorKind, State, Value, value::ValueKind};
 use tokio::time::Instant;
 
+use super::item::Item;
 use crate::agent::clock;
 
 const TIME_MAX: Duration = Duration::from_secs(5);
-const OUTPUT_MAX: usize = 64 << 20;
+pub(super) const OUTPUT_MAX: usize = 64 << 20;
 /// Printing, comparing and dropping a value recurse through all its levels.
 const DEPTH_MAX: usize = 32;
 const FUEL: u64 = 2_000_000;
@@ -20,9 +21,24 @@ const FUEL_PER_ROW: u64 = 500;
 pub(super) const CLASSIC_FUEL: u64 = 200_000_000;
 const BYTES_PER_FUEL: usize = 64;
 
-struct Spent {
-    since: Instant,
-    output: usize,
+/// The time of a rendering's first check.
+struct Begun(Instant);
+
+/// The output of a rendering, which refuses to grow beyond its limit.
+#[derive(Default)]
+pub(super) struct BoundedOutput(pub(super) Vec<u8>);
+
+impl io::Write for BoundedOutput {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > OUTPUT_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 pub(super) fn fuel(rows: usize) -> u64 {
@@ -31,17 +47,8 @@ pub(super) fn fuel(rows: usize) -> u64 {
 
 /// Fails if the time is up.
 pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
-    if spent(state).since.elapsed() > TIME_MAX {
+    if state.get_or_insert_extension_with(|| Begun(clock::now())).0.elapsed() > TIME_MAX {
         return Err(exhausted(format!("it takes more than {TIME_MAX:?}")));
-    }
-    Ok(())
-}
-
-pub(super) fn charge_output(state: &mut State<'_, '_>, bytes: usize) -> Result<(), Error> {
-    let spent = spent(state);
-    spent.output += bytes;
-    if spent.output > OUTPUT_MAX {
-        return Err(exhausted(format!("it prints more than {} MiB", OUTPUT_MAX >> 20)));
     }
     Ok(())
 }
@@ -50,31 +57,26 @@ pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> Result<(), Er
     state.consume_fuel(1 + (bytes / BYTES_PER_FUEL) as u64)
 }
 
-/// Charges for a value and all that it holds. `enter` sees each of them, and says whether its parts count.
-pub(super) fn charge_parts(
-    state: &State<'_, '_>,
-    value: &Value,
-    depth: usize,
-    enter: &impl Fn(&Value) -> Result<bool, Error>,
-) -> Result<(), Error> {
+/// Charges for a value and all that it holds, apart from the fields of backends.
+pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
+    charge_at(state, value, 0)
+}
+
+fn charge_at(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
     if depth > DEPTH_MAX {
         return Err(exhausted(format!("a value has more than {DEPTH_MAX} levels")));
     }
     charge_bytes(state, value.as_str().map_or(0, str::len))?;
-    if !enter(value)? || value.as_object().is_none() {
+    if value.as_object().is_none() || Item::of(value).is_some() {
         return Ok(());
     }
     for part in value.try_iter().into_iter().flatten() {
-        charge_parts(state, &part, depth + 1, enter)?;
+        charge_at(state, &part, depth + 1)?;
         if value.kind() == ValueKind::Map {
-            charge_parts(state, &value.get_item(&part)?, depth + 1, enter)?;
+            charge_at(state, &value.get_item(&part)?, depth + 1)?;
         }
     }
     Ok(())
-}
-
-fn spent<'a>(state: &'a mut State<'_, '_>) -> &'a mut Spent {
-    state.get_or_insert_extension_with(|| Spent { since: clock::now(), output: 0 })
 }
 
 fn exhausted(excess: String) -> Error {

@@ -72,8 +72,7 @@ impl<'a> Translator<'a> {
         self.words = words(text)?;
         let value = self.expression(0)?;
         let filter = match self.words.make_contiguous() {
-            [] if value.contains('"') => "|forceescape",
-            [] => "",
+            [] => "|forceescape",
             ["|", "json"] => "|json",
             _ => return None,
         };
@@ -108,7 +107,8 @@ impl<'a> Translator<'a> {
 
     fn condition(&mut self, text: &'a str) -> Option<String> {
         self.words = words(text)?;
-        self.expression(0).filter(|_| self.words.is_empty())
+        let condition = self.expression(0)?;
+        self.words.is_empty().then_some(condition)
     }
 
     fn expression(&mut self, depth: usize) -> Option<String> {
@@ -123,7 +123,7 @@ impl<'a> Translator<'a> {
                 jinja.extend([operator, &self.value(depth)?]);
             }
             let Some(operator) = self.take(&["and", "or"]) else {
-                return Some(if is_joined { format!("({jinja})|bool") } else { jinja });
+                return Some(if is_joined { format!("not not ({jinja})") } else { jinja });
             };
             jinja.extend([" ", operator, " "]);
             is_joined = true;
@@ -131,7 +131,10 @@ impl<'a> Translator<'a> {
     }
 
     fn value(&mut self, depth: usize) -> Option<String> {
-        let word = self.words.pop_front().filter(|_| depth < DEPTH_MAX)?;
+        if depth >= DEPTH_MAX {
+            return None;
+        }
+        let word = self.words.pop_front()?;
         if word == "(" {
             let inner = self.expression(depth + 1)?;
             return self.take(&[")"]).map(|_| format!("({inner})"));
@@ -157,17 +160,20 @@ impl<'a> Translator<'a> {
     }
 
     fn take(&mut self, one_of: &[&str]) -> Option<&'a str> {
-        one_of.contains(self.words.front()?).then(|| self.words.pop_front())?
+        if one_of.contains(self.words.front()?) { self.words.pop_front() } else { None }
     }
 }
 
 /// Splits a text at the first `close` outside a string.
 fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
     let mut is_quoted = false;
-    text.char_indices().find_map(|(at, c)| {
+    for (at, c) in text.char_indices() {
         is_quoted ^= c == '"';
-        text[at..].strip_prefix(close).filter(|_| !is_quoted).map(|after| (text[..at].trim(), after))
-    })
+        if !is_quoted && let Some(after) = text[at..].strip_prefix(close) {
+            return Some((text[..at].trim(), after));
+        }
+    }
+    None
 }
 
 /// Splits an expression into names, operators and strings.

@@ -1,102 +1,83 @@
-//! Escapes what a template prints, and leaves the template's own strings as they are written.
-//!
-//! Those strings are marked safe. Jinja would escape a value as soon as it is joined with a safe string, which spoils it for
-//! comparisons and for JSON. Here the result stays unescaped, and the way to print it is kept aside. A filter that does not know
-//! of this returns a new string, which is then escaped as a whole.
+//! Escapes the values that a template prints. Its own strings are *safe* in minijinja's terms, and stay as they are written.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _, sync::Arc};
+use std::{borrow::Cow, fmt::Write as _};
 
 use minijinja::{
     AutoEscape, Error, ErrorKind, Output, State, Value, filters,
-    value::{Kwargs, Rest, ValueKind, ValueOrKwargs},
+    value::{Kwargs, ValueKind},
 };
 
-use super::budget;
+use super::{
+    budget,
+    item::Item,
+    marks::{self, marked, plain},
+};
 
 /// JSON grows with its indentation before minijinja charges for it.
 const INDENT_MAX: usize = 16;
 
-/// The printed forms of joined strings, by the address of the string. Holding the string keeps its address unique.
-#[derive(Default)]
-struct PrintedForms(BTreeMap<usize, (Arc<str>, String)>);
-
-/// A string that is being joined from values and literals.
-#[derive(Default)]
-struct Joined {
-    plain: String,
-    printed: String,
-}
-
-impl Joined {
-    fn push(&mut self, state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
-        let plain = text(state, value)?;
-        let before = self.printed.len();
-        self.plain += &plain;
-        match printed_form(state, value) {
-            Some(printed) => self.printed += printed,
-            None if value.is_number() => self.printed += &plain,
-            None => push_word(&mut self.printed, &plain),
-        }
-        budget::charge_bytes(state, plain.len() + self.printed.len() - before)
-    }
-
-    fn finish(self, state: &mut State<'_, '_>) -> Value {
-        if self.plain == self.printed {
-            return Value::from_safe_string(self.plain);
-        }
-        let plain = Arc::<str>::from(self.plain);
-        let forms = state.get_or_insert_extension_with(PrintedForms::default);
-        forms.0.insert(plain.as_ptr().addr(), (Arc::clone(&plain), self.printed));
-        plain.into()
-    }
-}
-
-/// The way to print a string that has literals in it.
-fn printed_form<'a>(state: &'a State<'_, '_>, value: &'a Value) -> Option<&'a str> {
-    let text = value.as_str()?;
-    if value.is_safe() {
-        return Some(text);
-    }
-    Some(&state.get_extension::<PrintedForms>()?.0.get(&text.as_ptr().addr())?.1)
-}
-
 pub(super) fn print(out: &mut Output<'_>, state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
-    let printed = match printed_form(state, value) {
-        _ if value.is_number() || matches!(state.auto_escape(), AutoEscape::None) => text(state, value)?,
-        Some(printed) => printed.into(),
-        None => word(&text(state, value)?).into(),
-    };
-    out.write_str(&printed)?;
-    budget::charge_output(state, printed.len())
+    let is_escaped = !matches!(state.auto_escape(), AutoEscape::None);
+    let printed = if is_escaped { printed(state, value)? } else { text(state, value)? };
+    Ok(out.write_str(&printed)?)
+}
+
+/// A value as it is printed, with marks.
+fn printed<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
+    match value.as_str() {
+        Some(text) if value.is_safe() => Ok(text.into()),
+        _ if value.is_number() => text(state, value),
+        _ => Ok(marked(&text(state, value)?).into()),
+    }
 }
 
 /// A value as unescaped text. False is empty, as it was in 0.1.0.
 pub(super) fn text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
     Ok(match value.as_str() {
-        Some(text) => text.into(),
+        Some(text) => plain(text),
         None if value.kind() == ValueKind::Bool => if value.is_true() { "true" } else { "" }.into(),
-        None => all_defined(state, value)?.to_string().into(),
+        None => unescaped(state, value)?.to_string().into(),
     })
 }
 
-pub(super) fn defined(value: &Value) -> Result<&Value, Error> {
-    if value.is_undefined() { Err(ErrorKind::UndefinedError.into()) } else { Ok(value) }
+/// A copy of a value in which no string has marks. Fails if any part is undefined.
+pub(super) fn unescaped(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
+    budget::charge(state, value)?;
+    without_marks(state, value)
 }
 
-fn all_defined<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<&'a Value, Error> {
-    budget::charge_parts(state, value, 0, &|part| defined(part).map(|_| true)).map(|()| value)
+fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
+    match value.kind() {
+        // An `if` without `else` gives an undefined value that counts as empty, and only minijinja can tell.
+        ValueKind::Undefined => filters::string(state, value),
+        ValueKind::String => Ok(plain(value.as_str().unwrap_or_default()).as_ref().into()),
+        ValueKind::Seq | ValueKind::Iterable => {
+            value.try_iter()?.map(|item| without_marks(state, &item)).collect()
+        }
+        ValueKind::Map if Item::of(value).is_none() => {
+            let pair =
+                |key: Value| Ok((without_marks(state, &key)?, without_marks(state, &value.get_item(&key)?)?));
+            Ok(Value::from_pairs(value.try_iter()?.map(pair).collect::<Result<Vec<_>, Error>>()?))
+        }
+        _ => Ok(value.clone()),
+    }
 }
 
-pub(super) fn concat(state: &mut State<'_, '_>, left: &Value, right: &Value) -> Result<Value, Error> {
-    let mut joined = Joined::default();
-    joined.push(state, left)?;
-    joined.push(state, right)?;
-    Ok(joined.finish(state))
+/// Joins values and the template's own strings. Without any of those, the result is a value like its pieces.
+fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
+    let is_safe = pieces.iter().any(Value::is_safe);
+    let mut whole = String::new();
+    for piece in pieces {
+        let text = if is_safe { printed(state, piece)? } else { text(state, piece)? };
+        budget::charge_bytes(state, text.len())?;
+        whole += &text;
+    }
+    Ok(if is_safe { Value::from_safe_string(whole) } else { whole.into() })
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "minijinja passes named arguments by value")]
 pub(super) fn join(
-    state: &mut State<'_, '_>,
+    state: &State<'_, '_>,
     items: &Value,
     separator: Option<Value>,
     attribute: Option<&str>,
@@ -105,62 +86,40 @@ pub(super) fn join(
     let separator = separator.or(named.get("d")?);
     let attribute = attribute.or(named.get("attribute")?);
     named.assert_all_used()?;
-    let mut joined = Joined::default();
-    for (index, item) in defined(items)?.try_iter()?.checked().enumerate() {
-        if let Some(separator) = separator.as_ref().filter(|_| index > 0) {
-            joined.push(state, separator)?;
+    let mut pieces = Vec::new();
+    for item in items.try_iter()?.checked() {
+        if !pieces.is_empty() {
+            pieces.extend(separator.clone());
         }
         let mut path = attribute.iter().flat_map(|path| path.split('.'));
-        joined.push(state, &path.try_fold(item?, |item, name| item.get_attr(name))?)?;
+        pieces.push(path.try_fold(item?, |item, name| item.get_attr(name))?);
     }
-    Ok(joined.finish(state))
+    joined(state, &pieces)
 }
 
+/// Matches the plain text, so that escaping neither hides a match nor makes one.
 pub(super) fn replace(
-    state: &mut State<'_, '_>,
+    state: &State<'_, '_>,
     value: &Value,
     old: &Value,
     new: &Value,
     count: Option<usize>,
 ) -> Result<Value, Error> {
     let old = text(state, old)?;
-    let pieces = count.unwrap_or(usize::MAX).saturating_add(1);
-    let replaced = |whole: &str, as_value: fn(String) -> Value| {
-        let mut joined = Joined::default();
-        for (index, piece) in whole.splitn(pieces, &*old).enumerate() {
-            if index > 0 {
-                joined.push(state, new)?;
-            }
-            joined.push(state, &as_value(piece.into()))?;
+    let whole = text(state, value)?;
+    let mut rest = value.as_str().unwrap_or_default();
+    let mut pieces = Vec::new();
+    for piece in whole.splitn(count.unwrap_or(usize::MAX).saturating_add(1), &*old) {
+        budget::charge_bytes(state, piece.len())?;
+        if !pieces.is_empty() {
+            pieces.push(new.clone());
+            rest = marks::split_at_plain(rest, old.len()).1;
         }
-        Ok::<_, Error>(joined)
-    };
-    let plain = text(state, value)?;
-    let mut joined = replaced(&plain, Value::from)?;
-    // Escaping may have hidden a match or made one. The whole string then counts as a value.
-    let has_same_matches = |printed: &&str| printed.matches(&*old).count() == plain.matches(&*old).count();
-    if let Some(printed) = printed_form(state, value).filter(has_same_matches) {
-        joined.printed = replaced(printed, Value::from_safe_string)?.printed;
+        let (with_marks, after) = marks::split_at_plain(rest, piece.len());
+        rest = after;
+        pieces.push(if value.is_safe() { Value::from_safe_string(with_marks.into()) } else { piece.into() });
     }
-    Ok(joined.finish(state))
-}
-
-/// Applies one of minijinja's filters to both forms of a string.
-pub(super) fn on_both_forms(
-    state: &mut State<'_, '_>,
-    value: &Value,
-    filter: &str,
-    arguments: Rest<ValueOrKwargs>,
-) -> Result<Value, Error> {
-    let printed = printed_form(state, value).map(|printed| Value::from_safe_string(printed.into()));
-    let mut arguments = arguments.into_values();
-    arguments.insert(0, defined(value)?.to_string().into());
-    let plain = state.apply_filter(filter, &arguments)?;
-    let Some(printed) = printed else { return Ok(plain) };
-    arguments[0] = printed;
-    let printed = state.apply_filter(filter, &arguments)?.to_string();
-    budget::charge_bytes(state, printed.len())?;
-    Ok(Joined { plain: plain.to_string(), printed }.finish(state))
+    joined(state, &pieces)
 }
 
 /// Keeps a slice of a safe string safe.
@@ -168,8 +127,12 @@ pub(super) fn slice_of(slice: Value, whole: &Value) -> Value {
     if whole.is_safe() { Value::from_safe_string(slice.to_string()) } else { slice }
 }
 
+pub(super) fn safe(text: &str) -> Value {
+    Value::from_safe_string(plain(text).into())
+}
+
 pub(super) fn force(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
-    Ok(Value::from_safe_string(word(&text(state, value)?)))
+    Ok(Value::from_safe_string(marks::encoded(&marked(&text(state, value)?))))
 }
 
 /// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to shells and HTML.
@@ -192,7 +155,7 @@ pub(super) fn tojson(
     if indent.as_ref().and_then(Value::as_usize) > Some(INDENT_MAX) {
         return Err(Error::new(ErrorKind::InvalidOperation, format!("indent by at most {INDENT_MAX}")));
     }
-    let json = filters::tojson(all_defined(state, value)?, indent, named)?.to_string();
+    let json = filters::tojson(&unescaped(state, value)?, indent, named)?.to_string();
     Ok(Value::from_safe_string(with_unicode_escapes(&json, |c| c <= '~' && !"$`".contains(c))))
 }
 
@@ -205,22 +168,4 @@ fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {
         }
     }
     escaped
-}
-
-/// Percent-encodes a value into a single word that is inert in a configuration file, shell command or path.
-fn word(value: &str) -> String {
-    let mut word = String::with_capacity(value.len());
-    push_word(&mut word, value);
-    word
-}
-
-fn push_word(out: &mut String, value: &str) {
-    let continues = out.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_');
-    for (index, byte) in value.bytes().enumerate() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b':' | b'[' | b']' => out.push(byte.into()),
-            b'.' | b'-' if continues || index > 0 => out.push(byte.into()),
-            byte => _ = write!(out, "%{byte:02X}"),
-        }
-    }
 }

@@ -1,18 +1,19 @@
-//! The filters, tests and methods that templates have besides minijinja's, or in their place.
+//! The filters and methods that templates have besides minijinja's, or in their place.
 //!
-//! Only rewritten templates call the filters whose names begin with `__`.
-
-use std::sync::Arc;
+//! Only `hooks` calls the filters whose names begin with `__`.
 
 use minijinja::{
-    AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value, filters,
-    value::{Kwargs, Rest, StringInput, ValueKind, ValueOrKwargs, from_args},
+    AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value,
+    syntax::SyntaxConfig,
+    value::{Kwargs, Rest, ValueKind, ValueOrKwargs, from_args},
 };
 
 use super::{
-    backends::{self, SAMPLE, TemplateBackends},
-    budget,
-    escape::{self, defined, text},
+    backends::TemplateBackends,
+    budget, compare, escape,
+    item::{Item, SAMPLE},
+    marks::plain,
+    pools,
 };
 
 /// The methods of Python's strings and dictionaries that templates commonly use, and those of `loop`.
@@ -35,59 +36,47 @@ pub(super) const METHODS: [&str; 14] = [
 /// Allows some 25 nested calls of macros, which fit the stack of any of the agent's threads.
 const RECURSION_MAX: usize = 160;
 
+/// The texts that `bool` takes for false, in any case. Labels are always texts.
+const FALSE: [&str; 4] = ["false", "no", "off", "0"];
+
 pub(super) fn environment() -> Environment<'static> {
+    let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
     let mut environment = Environment::new();
-    environment.set_debug(false); // it would quote the rewritten text
+    environment.set_syntax(syntax.expect("the delimiters are the default ones"));
+    environment.set_debug(false); // it would quote the hooks
     environment.remove_global("debug");
     environment.set_recursion_limit(RECURSION_MAX);
-    environment.set_undefined_behavior(UndefinedBehavior::Strict);
+    environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     environment.set_auto_escape_callback(|_| AutoEscape::Custom("word".into()));
     environment.set_formatter(escape::print);
     environment.set_unknown_method_callback(method);
+    compare::add_to(&mut environment);
 
+    environment.add_filter("bool", is_true);
     environment.add_filter("d", default);
     environment.add_filter("default", default);
     environment.add_filter("forceescape", escape::force);
     environment.add_filter("join", escape::join);
     environment.add_filter("json", escape::json);
-    environment
-        .add_filter("lines", |state: &State<'_, '_>, text: &Value| filters::lines(splittable(state, text)?));
     environment.add_filter("replace", escape::replace);
-    environment.add_filter("split", split);
+    environment.add_filter("safe", escape::safe);
     environment.add_filter("tojson", escape::tojson);
-    environment.add_filter("trim", trim);
     environment.add_filter("urlencode", escape::force);
-    for name in ["==", "eq", "equalto"] {
-        environment.add_test(name, is_equal);
-    }
-    for name in ["!=", "ne"] {
-        environment.add_test(name, |state: &State<'_, '_>, a: &Value, b: &Value| {
-            is_equal(state, a, b).map(|is| !is)
-        });
-    }
-    environment.add_test("in", is_in);
-    environment.add_test("contains", |state: &State<'_, '_>, all: &Value, one: &Value| {
-        Ok::<_, Error>(!all.is_undefined() && is_in(state, one, all)?)
-    });
 
-    environment.add_filter("__add", add);
-    environment.add_filter("__both", escape::on_both_forms);
+    environment.add_filter("__by_pool", |list: &Value| pools::by_pool(&TemplateBackends::list_of(list)));
     environment.add_filter("__charged", charged);
-    environment.add_filter("__concat", escape::concat);
-    environment
-        .add_filter("__eq", |state: &State<'_, '_>, a: &Value, b: &Value| is_equal(state, defined(a)?, b));
-    environment
-        .add_filter("__in", |state: &State<'_, '_>, a: &Value, b: &Value| is_in(state, defined(a)?, b));
-    environment.add_filter("__in_pool", backends::in_pool);
-    environment.add_filter("__merge", backends::merge);
-    environment.add_filter("__once", backends::take_once);
-    environment.add_filter("__pool", pool);
+    environment.add_filter("__filter", filter);
+    environment.add_filter("__in_pool", in_pool);
+    environment.add_filter("__once", |part: &Value| Item::of(part).is_none_or(Item::take_once));
+    environment.add_filter("__percent", percent);
     environment.add_filter("__slice_of", escape::slice_of);
-    environment.add_filter("__split", backends::split);
-    environment.add_filter("__timed", |state: &mut State<'_, '_>, value: Value| {
-        budget::check_time(state).map(|()| value)
-    });
+    environment.add_filter("__timed", timed);
     environment
+}
+
+fn is_true(value: &Value) -> bool {
+    let is_false = |text: &str| FALSE.iter().any(|word| text.eq_ignore_ascii_case(word));
+    value.is_true() && !value.as_str().is_some_and(is_false)
 }
 
 /// Replaces an empty field too, because a backend without a zone or a pool has an empty one.
@@ -101,97 +90,89 @@ fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error>
     Ok(if is_missing || if_false && !value.is_true() { other() } else { value })
 }
 
-/// Single values of different types are equal if they print alike, so `port == "80"` holds as it did in 0.1.0.
-fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, Error> {
-    use ValueKind::{Bool, Number, String};
-    if let (String, Number | Bool) | (Number, String | Bool) | (Bool, String | Number) =
-        (left.kind(), defined(right)?.kind())
-    {
-        return Ok(text(state, left)? == text(state, right)?);
-    }
-    charge(state, right).map(|()| left == right)
-}
-
-fn is_in(state: &State<'_, '_>, one: &Value, all: &Value) -> Result<bool, Error> {
-    if one.is_undefined() {
-        return Ok(false);
-    }
-    if let Some((list, name)) = all.downcast_object_ref::<TemplateBackends>().zip(one.as_str()) {
-        return Ok(list.has(name));
-    }
-    if all.kind() != ValueKind::Seq {
-        return minijinja::tests::is_in(state, one, all);
-    }
-    for item in all.try_iter()? {
-        if is_equal(state, &item, one)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-fn split(
-    state: &State<'_, '_>,
-    text: &Value,
-    at: Option<Arc<str>>,
-    count: Option<i64>,
+fn filter(
+    state: &mut State<'_, '_>,
+    input: &Value,
+    name: &str,
+    rest: Rest<ValueOrKwargs>,
 ) -> Result<Value, Error> {
-    filters::split(splittable(state, text)?, at, count)
+    apply(state, name, input, &rest.into_values())
 }
 
-/// Charges beforehand for the list that a text may become.
-fn splittable<'a>(state: &State<'_, '_>, text: &'a Value) -> Result<&'a Value, Error> {
-    budget::charge_bytes(
-        state,
-        defined(text)?.as_str().map_or(0, str::len).saturating_mul(size_of::<Value>()),
-    )
-    .map(|()| text)
-}
-
-/// Charges beforehand for comparing each character of a text with each of `these`.
-fn trim(state: &State<'_, '_>, text: StringInput<'_>, these: Option<&str>) -> Result<Value, Error> {
-    budget::charge_bytes(state, text.as_str().len().saturating_mul(these.map_or(0, str::len)))?;
-    Ok(filters::trim(text, these.map(Into::into)))
-}
-
-fn add(state: &mut State<'_, '_>, left: &Value, right: &Value) -> Result<Value, Error> {
-    if (defined(left)?.kind(), defined(right)?.kind()) == (ValueKind::String, ValueKind::String) {
-        return escape::concat(state, left, right);
+/// Applies a filter. A missing label stays missing, so that it is false in a condition and an error when it is printed.
+fn apply(state: &mut State<'_, '_>, name: &str, input: &Value, rest: &[Value]) -> Result<Value, Error> {
+    if input.is_undefined() && !matches!(name, "bool" | "d" | "default") {
+        return Ok(input.clone());
     }
-    // minijinja offers its addition only through this filter.
-    let sum = state.apply_filter("sum", &[vec![right.clone()].into(), ().into(), left.clone()])?;
-    charged(state, sum)
+    let len = input.as_str().map_or(0, str::len);
+    let input = match (name, rest) {
+        ("selectattr", [field, test, pool]) if selects_one_pool(field, test) => in_pool(state, input, pool)?,
+        ("lines" | "split", _) => {
+            budget::charge_bytes(state, len.saturating_mul(size_of::<Value>()))?; // the list that it may become
+            input.as_str().map_or_else(|| input.clone(), |text| without_marks(text, input))
+        }
+        ("trim", [these]) => {
+            budget::charge_bytes(state, len.saturating_mul(these.len().unwrap_or(0)))?; // each pair of characters
+            input.clone()
+        }
+        ("d" | "default", _) => input.clone(),
+        _ => TemplateBackends::list_of(input),
+    };
+    let result = pools::apply(state, name, [&[input], rest].concat())?;
+    charged(state, result)
+}
+
+/// A string that has values in it counts as a value as a whole once its marks are undone.
+fn without_marks(text: &str, string: &Value) -> Value {
+    let plain = plain(text);
+    if plain == text { string.clone() } else { plain.as_ref().into() }
+}
+
+fn selects_one_pool(field: &Value, test: &Value) -> bool {
+    matches!(
+        field.as_str().zip(test.as_str()),
+        Some(("pool", "==" | "eq" | "equalto") | ("pools", "contains"))
+    )
+}
+
+/// Narrows backends to a pool. A trial takes note of it.
+fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
+    if state.lookup("revision").is_some_and(|revision| revision.as_str() == Some(SAMPLE)) {
+        TemplateBackends::note_pools(state, pool);
+    }
+    let list = TemplateBackends::list_of(list);
+    match pool.as_str() {
+        Some(pool) => pools::in_pool(&list, &plain(pool)),
+        None => Ok(list),
+    }
+}
+
+/// Evaluates `"…" % values`, which minijinja lacks.
+fn percent(state: &mut State<'_, '_>, format: &Value, values: &Value) -> Result<Value, Error> {
+    let values = if values.is_tuple() { values.try_iter()?.collect() } else { vec![values.clone()] };
+    apply(state, "format", format, &values)
+}
+
+/// Passes on the list of a loop, unless the time is up.
+fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
+    budget::check_time(state)?;
+    if list.is_undefined() { minijinja::filters::string(state, list) } else { Ok(list.clone()) }
 }
 
 fn charged(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     budget::check_time(state)?;
-    charge(state, &value)?;
+    budget::charge(state, &value)?;
     // Lazy lists can wrap one another deeply enough to overflow the stack, without showing any depth.
     if value.kind() == ValueKind::Iterable { value.try_iter()?.checked().collect() } else { Ok(value) }
 }
 
-fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
-    budget::charge_parts(state, value, 0, &|part| Ok(!backends::is_backend(part)))
-}
-
-/// Passes on a computed value that a backend's pool is compared with. A trial takes note of it.
-fn pool(state: &State<'_, '_>, pool: Value) -> Value {
-    if state.lookup("revision").is_some_and(|revision| revision.as_str() == Some(SAMPLE))
-        && let Some(list) =
-            state.lookup("backends").and_then(|list| list.downcast_object::<TemplateBackends>())
-    {
-        let pools = pool.as_object().and_then(minijinja::value::DynObject::try_iter).into_iter().flatten();
-        pools.chain([pool.clone()]).filter_map(|pool| pool.to_str()).for_each(|pool| list.note_pool(&pool));
-    }
-    pool
-}
-
 fn method(state: &mut State<'_, '_>, value: &Value, name: &str, arguments: &[Value]) -> Result<Value, Error> {
-    use ValueKind::{Map, String};
-    let all = [std::slice::from_ref(value), arguments].concat();
-    match (defined(value)?.kind(), name, arguments) {
+    use ValueKind::{Map, String, Undefined};
+
+    match (value.kind(), name, arguments) {
+        (Undefined, ..) => Ok(value.clone()),
         (Map, "items", []) | (String, "lower" | "upper" | "replace" | "split", _) => {
-            state.apply_filter(name, &all)
+            apply(state, name, value, arguments)
         }
         (Map, "keys", []) => Ok(value.try_iter()?.collect()),
         (Map, "values", []) => value.try_iter()?.map(|key| value.get_item(&key)).collect(),
@@ -199,19 +180,10 @@ fn method(state: &mut State<'_, '_>, value: &Value, name: &str, arguments: &[Val
             let found = Some(value.get_item(key)?).filter(|found| !found.is_undefined());
             Ok(found.or_else(|| arguments.get(1).cloned()).into())
         }
-        (String, "strip", _) => state.apply_filter("trim", &all),
-        (String, "join", [items]) => state.apply_filter("join", &[items.clone(), value.clone()]),
-        (String, "startswith" | "endswith", [ends]) => {
-            let whole = text(state, value)?;
-            let ends = defined(ends)?;
-            let has =
-                |end: &str| if name == "startswith" { whole.starts_with(end) } else { whole.ends_with(end) };
-            Ok(match ends.as_str() {
-                Some(end) => has(end),
-                None => ends.try_iter()?.any(|end| end.as_str().is_some_and(has)),
-            }
-            .into())
-        }
+        (String, "strip", _) => apply(state, "trim", value, arguments),
+        (String, "join", [items]) => apply(state, "join", items, std::slice::from_ref(value)),
+        (String, "startswith", [ends]) => Ok(compare::starts_with(state, value, ends)?.into()),
+        (String, "endswith", [ends]) => Ok(compare::ends_with(state, value, ends)?.into()),
         _ => Err(ErrorKind::UnknownMethod.into()),
     }
 }

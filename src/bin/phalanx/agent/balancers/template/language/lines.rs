@@ -1,96 +1,77 @@
-//! Finds the lines of a template that have only tags and comments, and so produce no output.
+//! Leaves out the lines of a template that have only tags and comments.
 //!
 //! Jinja's `trim_blocks` is no substitute: it also joins a line that merely ends in `{% endif %}` with the next one.
 
-use std::collections::BTreeSet;
+use std::ops::Range;
 
-use minijinja::{
-    machinery::{Token, tokenize},
-    syntax::SyntaxConfig,
-};
+use super::tokens::Tag;
 
-/// The most tokens of a tag, and the most branches of the open conditions. The compiler recurses on both.
-const CHAIN_MAX: usize = 10_000;
-/// A line with one of these controls its white space itself, by Jinja's rules.
-const CONTROLS: [&str; 6] = ["{%-", "-%}", "{%+", "+%}", "{#-", "-#}"];
-
-pub(super) fn syntax() -> SyntaxConfig {
-    SyntaxConfig::builder().keep_trailing_newline(true).build().expect("the delimiters are the default ones")
-}
-
-/// The offset of a part of `text`.
-pub(super) fn offset(text: &str, part: &str) -> usize {
-    part.as_ptr().addr() - text.as_ptr().addr()
-}
-
-/// Returns the offsets of the white space on the lines that produce no output. Leaves most mistakes of syntax to the parser.
-pub(super) fn layout(text: &str) -> Result<BTreeSet<usize>, String> {
-    let mut layout = BTreeSet::new();
-    let mut line = Line::default();
-    let mut end = 0;
-    let mut tokens = 0;
-    let mut branches = 0;
-    let mut outer = Vec::new();
-    for token in tokenize(text, false, syntax()) {
-        let Ok((token, span)) = token else { return Ok(layout) };
-        tokens += 1;
-        match token {
-            Token::TemplateData(data) => {
-                tokens = 0;
-                for piece in data.split_inclusive('\n') {
-                    let start = offset(text, piece);
-                    line.add_tags(&text[end..start]);
-                    line.pieces.push(start);
-                    line.is_kept |= !piece.trim().is_empty();
-                    end = start + piece.len();
-                    if piece.ends_with('\n') {
-                        layout.extend(std::mem::take(&mut line).into_layout());
-                    }
-                }
-            }
-            Token::VariableStart => (line.is_kept, tokens) = (true, 1), // no keyword follows
-            Token::BlockStart => tokens = 0,
-            Token::Ident(block @ ("if" | "for")) if tokens == 1 => {
-                outer.push((block, span.start_line, branches));
-            }
-            Token::Ident("elif") if tokens == 1 => branches += 1,
-            Token::Ident(end @ ("endif" | "endfor")) if tokens == 1 => {
-                let Some((.., before)) = outer.pop().filter(|(block, ..)| end.ends_with(block)) else {
-                    return Ok(layout);
-                };
-                branches = before;
-            }
-            _ => {}
-        }
-        if tokens.max(branches) > CHAIN_MAX {
-            let line = span.start_line;
-            return Err(format!("line {line}: a tag or a condition has over {CHAIN_MAX} parts; split it"));
-        }
-    }
-    // The parser would name only the end of the file.
-    if let Some((block, line, _)) = outer.pop() {
-        return Err(format!("line {line}: {{% {block} %}} has no {{% end{block} %}}"));
-    }
-    line.add_tags(&text[end..]);
-    layout.extend(line.into_layout());
-    Ok(layout)
-}
-
-#[derive(Default)]
+/// The line that is being read.
 struct Line {
-    /// The offsets of the texts around its tags.
-    pieces: Vec<usize>,
-    has_tag: bool,
+    /// The number of the gap in which it starts, and its offset in the template.
+    first_gap: usize,
+    start: usize,
+    /// It has text or a value, or controls its white space itself.
     is_kept: bool,
 }
 
-impl Line {
-    fn add_tags(&mut self, tags: &str) {
-        self.has_tag |= !tags.is_empty();
-        self.is_kept |= CONTROLS.iter().any(|control| tags.contains(control));
-    }
+/// The text before each tag, and that after the last.
+pub(super) fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
+    let starts = [0].into_iter().chain(tags.iter().map(|tag| tag.span.end));
+    let ends = tags.iter().map(|tag| tag.span.start).chain([text.len()]);
+    starts.zip(ends).map(|(start, end)| start..end).collect()
+}
 
-    fn into_layout(self) -> Vec<usize> {
-        if self.has_tag && !self.is_kept { self.pieces } else { Vec::new() }
+/// The gaps without the white space of lines that produce no output.
+pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
+    let mut gaps = gaps(text, tags);
+    let mut line = Line { first_gap: 0, start: 0, is_kept: false };
+    for at in 0..gaps.len() {
+        let gap = trimmed(text, gaps[at].clone(), tags[..at].last(), tags.get(at));
+        let data = &text[gap.clone()];
+        if let Some((head, _)) = data.split_once('\n') {
+            line.is_kept |= !head.trim().is_empty();
+            line.end(&mut gaps[..=at], gap.start + head.len() + 1);
+            let tail = data.rsplit('\n').next().unwrap_or_default();
+            line = Line { first_gap: at, start: gap.end - tail.len(), is_kept: !tail.trim().is_empty() };
+        } else {
+            line.is_kept |= !data.trim().is_empty();
+        }
+        if let Some(tag) = tags.get(at) {
+            line.is_kept |= tag.open.starts_with("{{") || tag.open.len() > 2 || tag.close.len() > 2;
+        }
+    }
+    line.end(&mut gaps, text.len());
+    gaps
+}
+
+/// The part of a gap that the tags beside it leave, given their `-`.
+fn trimmed(
+    text: &str,
+    mut gap: Range<usize>,
+    before: Option<&Tag<'_>>,
+    after: Option<&Tag<'_>>,
+) -> Range<usize> {
+    if before.is_some_and(|tag| tag.close.starts_with('-')) {
+        gap.start = gap.end - text[gap.clone()].trim_start().len();
+    }
+    if after.is_some_and(|tag| tag.open.ends_with('-')) {
+        gap.end = gap.start + text[gap.clone()].trim_end().len();
+    }
+    gap
+}
+
+impl Line {
+    /// Ends the line at an offset in the last of these gaps, and cuts it out of them unless it is kept or has no tag.
+    fn end(&self, gaps: &mut [Range<usize>], end: usize) {
+        if !self.is_kept
+            && let [first, between @ .., last] = &mut gaps[self.first_gap..]
+        {
+            first.end = self.start;
+            for gap in between {
+                gap.end = gap.start;
+            }
+            last.start = end;
+        }
     }
 }

@@ -1,19 +1,28 @@
 //! Compiles and renders templates with minijinja. Every value is escaped, so none can end a line, a word or a string of the
 //! generated file.
 //!
-//! A text passes `classic` if it has only the syntax of 0.1.0, and then `rewrite`, which checks its names and puts in calls
-//! of `filters`. minijinja runs the result on `backends`, within `budget`, and prints through `escape`.
+//! - `classic` translates a text that has only the syntax of 0.1.0.
+//! - `tokens` finds the tags. `loops`, `facts` and `mistakes` read them, and `lines` leaves out lines without output.
+//! - `hooks` adds the calls of `filters`, `compare` and `pools`.
+//! - minijinja runs the result on `backends`, each an `item`, within `budget`. It prints through `escape` and `marks`.
 
 mod backends;
 mod budget;
 mod classic;
+mod compare;
 mod escape;
+mod facts;
 mod filters;
+mod hooks;
+mod item;
 mod lines;
-mod rewrite;
-mod scope;
+mod loops;
+mod marks;
+mod mistakes;
+mod pools;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 use std::{
     collections::BTreeSet,
@@ -24,21 +33,20 @@ use std::{
 
 use minijinja::{Environment, Error, ErrorKind, Value};
 
-pub(super) use self::{backends::TemplateRow, scope::TemplateFacts};
-use self::{
-    backends::{SAMPLE, TemplateBackends},
-    rewrite::located,
-};
+use self::{backends::TemplateBackends, budget::BoundedOutput, item::SAMPLE, mistakes::OwnWords};
+pub(super) use self::{facts::TemplateFacts, item::TemplateRow};
 
 /// The beginning of the value of `revision`.
 pub(super) const REVISION_MARK: &str = "rev";
 const NAME: &str = "template";
-/// minijinja's compiler recurses once for each operator of a chain and for each `elif`, up to the bounds in `lines`.
+/// minijinja's compiler recurses once for each operator of a chain and for each `elif`, up to the bounds in `tokens`.
 const COMPILER_STACK: usize = 256 << 20;
 
 pub(super) struct Template {
     environment: Environment<'static>,
     is_classic: bool,
+    /// The fields that it does not expect to exist.
+    optional: BTreeSet<String>,
     pub(super) facts: TemplateFacts,
 }
 
@@ -65,11 +73,19 @@ impl Template {
         let mut environment = filters::environment();
         let classic = classic::translate(text);
         let text = classic.as_deref().unwrap_or_else(|| text.trim_start_matches('\u{feff}'));
-        let layout = lines::layout(text)?;
-        let layout = if classic.is_some() { BTreeSet::new() } else { layout };
-        let (source, facts) = rewrite::rewrite(text, layout, &mut environment)?;
+        let tags = tokens::tags(text)?;
+        let loops = loops::loops(&tags)?;
+        let gaps = if classic.is_some() { lines::gaps(text, &tags) } else { lines::kept_gaps(text, &tags) };
+        let source = hooks::source(text, &tags, &gaps, &loops);
+        let words = OwnWords::of(&tags);
+        words.check_tags(&tags, &environment)?;
         environment.add_template_owned(NAME, source).map_err(|error| located(&error))?;
-        let mut template = Self { environment, is_classic: classic.is_some(), facts };
+        let undeclared =
+            environment.get_template(NAME).map_err(|error| located(&error))?.undeclared_variables(false);
+        words.check_names(&tags, &undeclared.into_iter().collect())?;
+        let optional = words.optional.into_iter().map(Into::into).collect();
+        let facts = TemplateFacts::of(&tags, &loops);
+        let mut template = Self { environment, is_classic: classic.is_some(), optional, facts };
         if !template.is_classic {
             template.try_out()?;
         }
@@ -79,14 +95,14 @@ impl Template {
     /// Renders no backend and a sample one. That finds endless work, and the pools and names that the template computes.
     fn try_out(&mut self) -> Result<(), String> {
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
-            let backends = Arc::new(TemplateBackends::new(rows, true));
+            let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
             // Any other fault may be due to the sample, which has no labels, for example.
             if let Err(RenderFault { text, is_exhausted: true }) = self.run(&backends, [SAMPLE; 3]) {
                 return Err(text);
             }
-            let [names, pools] = backends.take_unknown();
-            self.facts.named.extend(names);
-            self.facts.compared_pools.extend(pools);
+            let asked = backends.take_asked();
+            self.facts.named.extend(asked.names);
+            self.facts.compared_pools.extend(asked.pools);
         }
         Ok(())
     }
@@ -104,7 +120,7 @@ impl Template {
             unlisted.remove(&row.name);
         }
         rows.extend(unlisted.into_iter().map(|name| TemplateRow { name, ..TemplateRow::default() }));
-        let backends = Arc::new(TemplateBackends::new(rows, self.facts.reads_pools));
+        let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
         let contents = self.run(&backends, [node, zone, ""])?;
         if !self.facts.reads_revision {
             return Ok(contents);
@@ -127,24 +143,37 @@ impl Template {
         }));
         let list = Value::from_dyn_object(Arc::clone(backends));
         let context = minijinja::context! { backends => list, node, zone, revision };
-        let rendered = environment.get_template(NAME).and_then(|template| template.render(context));
-        rendered.map_err(|error| explained(&error, backends))
+        let mut output = BoundedOutput::default();
+        let template = environment.get_template(NAME);
+        let rendered =
+            template.and_then(|template| template.render_captured_to(context, &mut output).map(drop));
+        rendered.map_err(|error| explained(&error, backends))?;
+        Ok(marks::encoded(&String::from_utf8_lossy(&output.0)))
     }
 }
 
 fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
-    let is_exhausted = error.kind() == ErrorKind::OutOfFuel;
+    let is_exhausted = matches!(error.kind(), ErrorKind::OutOfFuel | ErrorKind::WriteFailure);
     let line = error.line().unwrap_or(1);
     let text = match error.kind() {
         ErrorKind::OutOfFuel => {
             let excess = error.detail().unwrap_or("it takes too many steps or too much memory");
             format!("line {line}: {excess}; see the limits in docs/templates.md")
         }
+        ErrorKind::WriteFailure => {
+            format!("prints more than {} MiB; see the limits in docs/templates.md", budget::OUTPUT_MAX >> 20)
+        }
         ErrorKind::UndefinedError => {
-            let label = backends.missed_label().map(|missed| format!(" ({missed})")).unwrap_or_default();
+            let label =
+                backends.table.missed_label().map(|missed| format!(" ({missed})")).unwrap_or_default();
             format!("line {line}: a value is undefined{label}; test it first, or add `| default(…)`")
         }
         _ => located(error),
     };
     RenderFault { text, is_exhausted }
+}
+
+fn located(error: &Error) -> String {
+    let detail = error.detail().map(|detail| format!(": {detail}")).unwrap_or_default();
+    format!("line {}: {}{detail}", error.line().unwrap_or(1), error.kind())
 }

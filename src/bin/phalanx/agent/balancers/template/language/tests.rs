@@ -125,6 +125,7 @@ fn everyday_jinja_renders_as_its_users_expect() {
 fn values_are_escaped_and_literals_are_not() {
     for (text, file) in [
         ("{{ v }} {{ v | safe }} {{ v | upper }}", "%2Fa%20b /a b %2FA%20B"),
+        ("{{ v | replace('/', '/') }}", "/a%20b"),
         ("{{ 'x; ' ~ v + ' y' }}", "x; %2Fa%20b y"),
         ("{{ [v, ';'] | join(' ') }} {{ [';', ';'] | join(v) }}", "%2Fa%20b ; ;%2Fa%20b;"),
         ("{{ [v, v] | map('lower') | join(';\n') | indent(1) }}", "%2Fa%20b;\n %2Fa%20b"),
@@ -187,6 +188,89 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
 }
 
 #[test]
+fn a_line_elsewhere_does_not_change_what_an_expression_means() {
+    let both = |pool, other: &str| TemplateRow { other_pools: vec![other.into()], ..row("a", pool, 1) };
+    let rows = [both("web", "api"), drained(both("api", "web")), row("b", "api", 2)];
+    for (text, file) in [
+        ("{{ up | join(',', 'name') }} {{ up | length }}", "b 1"),
+        ("{% for b in up | sort(attribute='name') %}{{ b.name }}{% endfor %}", "b"),
+        (
+            "{% for p, all in up | groupby('pool') %}{{ p }}={{ all | join('', 'name') }} {% endfor %}",
+            "api=b web=a ",
+        ),
+        ("{% for b in up | reverse %}{{ b.pool }}/{{ b.name }} {% endfor %}", "api/b web/a "),
+    ] {
+        let text = format!("{{% set up = backends | rejectattr('down') | list %}}{text}");
+        let with_pool = format!("{text}{{{{ backends['b'].pool }}}}");
+        assert_all(&rows, &[(&text, file), (&with_pool, &format!("{file}api"))]);
+    }
+}
+
+#[test]
+fn a_missing_label_is_false_in_any_condition() {
+    for condition in [
+        "b.labels.path.startswith('/a')",
+        "b.labels.path is startingwith '/a'",
+        "b.labels.path | lower == '/a b'",
+        "b.labels.path | trim | length > 2",
+        "b.labels.path < 'z'",
+        "b.labels.path.split(' ') | first",
+        "b.labels.path[:2] == '/a'",
+        "'a' in b.labels.path",
+        "path.endswith(('x', 'b'))",
+    ] {
+        let text = format!(
+            "{{% for b in backends %}}{{% set path = b.labels.path %}}{{{{ b.name if {condition} }}}}{{% endfor %}}"
+        );
+        assert_all(&fleet(), &[(&text, "w")]);
+    }
+}
+
+#[test]
+fn a_label_that_says_false_is_false_through_bool() {
+    for (label, file) in [("false", ""), ("No", ""), ("0", ""), ("", ""), ("true", "true"), ("spare", "true")]
+    {
+        let rows = [TemplateRow {
+            labels: [("on".into(), label.into())].into(),
+            zone: label.into(),
+            ..row("a", "", 1)
+        }];
+        assert_all(&rows, &[("{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}", file)]);
+        let of_first_release = "{{ backends[\"a\"].zone or backends[\"a\"].why }}";
+        assert_all(&rows, &[(of_first_release, if label.is_empty() { "" } else { "true" })]);
+    }
+}
+
+#[test]
+fn the_hooks_leave_the_rest_of_jinja_alone() {
+    assert_all(
+        &fleet(),
+        &[
+            (
+                "{{ 1 + 2 * 3 == 7 and not 2 ** 2 != 4 }} {{ 1 < 2 < 3 }} {{ 1.5e1 }} {{ 7 % 4 - 1 }}",
+                "true true 15.0 2",
+            ),
+            ("{{ 'a' not in ['b'] }} {{ 1 is not in [2] }} {{ {'k': {'}}': 1}}['k']['}}'] }}", "true true 1"),
+            ("{{ 'a' \"b\\\"\" }} {{ 'x%sx' % 1 ~ '%}' }} {{ 'a' if 1 >= 2 else 'b' }}", "ab\" x1x%} b"),
+            ("{% set a, b = 1, 'x' %}{% with c = a == 1 %}{{ b }}{{ c }}{% endwith %}", "xtrue"),
+            ("{% for i in [[1], [[2]]] recursive %}{{ loop(i) if i is sequence else i }}{% endfor %}", "12"),
+            ("{% macro m() %}<{{ caller(1) }}>{% endmacro %}{% call(n) m() %}{{ n }} {% endcall %}", "<1 >"),
+            (
+                "{% if zone %}{% set z = 1 %}{% endif %}{{ z }}{% set l = backends[0].labels %}{{ l.path | safe }}",
+                "1/a b",
+            ),
+            ("{ {%- if 1 -%} \n } {#- c -#} {% endif %} {% raw -%} {% if {%- endraw %}", "{} {% if"),
+            ("{{ 'web' ~ backends['w'].labels.path | replace('/', '-') | replace(' b', '') }}", "web-a"),
+            ("{{ backends[0].later is defined }}{{ backends[0].later | default(1) }}", "1"),
+        ],
+    );
+    let misspelt = "{% set l = backends[0].labels %}\n{{ 1 if backends[0].dwn }}";
+    assert!(
+        render(misspelt, fleet()).unwrap_err().starts_with("line 2: invalid operation: the field \"dwn\"")
+    );
+}
+
+#[test]
 fn a_mistake_is_found_with_its_line_before_its_code_runs() {
     for (text, said) in [
         ("{{ zon }}", "one of node, revision, zone, backends should be; it is undefined"),
@@ -196,7 +280,7 @@ fn a_mistake_is_found_with_its_line_before_its_code_runs() {
         ),
         ("{% for b in backends %}{{ loop.lst }}{% endfor %}", "\"lst\""),
         ("{% for b in backends %}{% endfor %}{{ b.name }}", "\"b\" where"),
-        ("{% for p, all in backends | groupby('pool') %}{{ all[0]['nam'] }}{% endfor %}", "\"nam\""),
+        ("{% for p, all in backends | groupby('pool') %}{{ all[0].nam }}{% endfor %}", "\"nam\""),
         ("{% set up = backends | list %}{{ up | rejectattr('dwn') }}", "\"dwn\""),
         ("{% macro m(x) %}{{ x.nam }}{% endmacro %}{{ m(backends['a']) }}", "\"nam\""),
         ("{% macro m() %}{{ zon }}{% endmacro %}", "\"zon\""),
@@ -206,6 +290,8 @@ fn a_mistake_is_found_with_its_line_before_its_code_runs() {
         ("{% include 'a' %}", "another file"),
         ("{% set __1 = 1 %}", "reserved"),
         ("{% while 1 %}", "unknown statement while"),
+        ("{{ (1 }}", ") is missing"),
+        ("{{ 'a }}", "a string has no end"),
     ] {
         let fault = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}")).err().unwrap();
         assert!(fault.starts_with("line 3: ") && fault.contains(said), "{text}: {fault}");

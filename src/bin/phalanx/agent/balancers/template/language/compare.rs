@@ -1,0 +1,119 @@
+//! Compares values for templates. A missing label equals the empty text, and is neither less nor more than anything.
+
+use minijinja::{Environment, Error, State, Value, value::ValueKind};
+
+use super::{
+    backends::TemplateBackends,
+    escape::{text, unescaped},
+    item::SAMPLE_POOL,
+};
+
+/// The names of each operator as a test.
+const TESTS: [(&str, &[&str]); 7] = [
+    ("==", &["==", "eq", "equalto"]),
+    ("!=", &["!=", "ne"]),
+    ("<", &["<", "lt", "lessthan"]),
+    ("<=", &["<=", "le"]),
+    (">", &[">", "gt", "greaterthan"]),
+    (">=", &[">=", "ge"]),
+    ("in", &["in"]),
+];
+
+pub(super) fn add_to(environment: &mut Environment<'static>) {
+    for (operator, names) in TESTS {
+        for name in names {
+            environment.add_test(*name, move |state: &State<'_, '_>, left: &Value, right: &Value| {
+                holds(state, left, operator, right)
+            });
+        }
+    }
+    environment
+        .add_test("contains", |state: &State<'_, '_>, all: &Value, one: &Value| is_in(state, one, all));
+    environment.add_test("startingwith", starts_with);
+    environment.add_test("endingwith", ends_with);
+    environment.add_filter("__compare", compare);
+}
+
+/// Evaluates an operator. A trial takes note of what it compares the sample's pool with.
+fn compare(state: &State<'_, '_>, left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
+    if matches!(operator, "==" | "in") {
+        for (side, other) in [(left, right), (right, left)] {
+            let pool = if side.kind() == ValueKind::Seq { side.get_item_by_index(0)? } else { side.clone() };
+            if pool.as_str() == Some(SAMPLE_POOL) {
+                TemplateBackends::note_pools(state, other);
+            }
+        }
+    }
+    holds(state, left, operator, right)
+}
+
+fn holds(state: &State<'_, '_>, left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
+    match operator {
+        "==" => return is_equal(state, left, right),
+        "!=" => return Ok(!is_equal(state, left, right)?),
+        "in" => return is_in(state, left, right),
+        "not in" => return Ok(!is_in(state, left, right)?),
+        _ if left.is_undefined() || right.is_undefined() => return Ok(false),
+        _ => {}
+    }
+    let order = unescaped(state, left)?.cmp(&unescaped(state, right)?);
+    Ok(if order.is_eq() { operator.ends_with('=') } else { order.is_lt() == operator.starts_with('<') })
+}
+
+/// Single values of different types are equal if they print alike, so `port == "80"` holds as it did in 0.1.0.
+fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, Error> {
+    use ValueKind::{Bool, Number, String, Undefined};
+
+    match (left.kind(), right.kind()) {
+        (Undefined, _) => is_equal(state, &"".into(), right),
+        (_, Undefined) => is_equal(state, left, &"".into()),
+        (Number, Number) => Ok(left == right),
+        (Bool | Number | String, Bool | Number | String) => Ok(text(state, left)? == text(state, right)?),
+        _ => Ok(unescaped(state, left)? == unescaped(state, right)?),
+    }
+}
+
+fn is_in(state: &State<'_, '_>, one: &Value, all: &Value) -> Result<bool, Error> {
+    if let Some((backends, name)) = all.downcast_object_ref::<TemplateBackends>().zip(one.as_str()) {
+        return Ok(backends.has(name));
+    }
+    if all.kind() == ValueKind::Seq {
+        for item in all.try_iter()? {
+            state.consume_fuel(1)?;
+            if is_equal(state, &item, one)? {
+                return Ok(true);
+            }
+        }
+        return Ok(false);
+    }
+    if one.is_undefined() || all.is_undefined() {
+        return Ok(false);
+    }
+    let all = if all.kind() == ValueKind::String { unescaped(state, all)? } else { all.clone() };
+    minijinja::tests::is_in(state, &unescaped(state, one)?, &all)
+}
+
+pub(super) fn starts_with(state: &State<'_, '_>, whole: &Value, ends: &Value) -> Result<bool, Error> {
+    has_any(state, whole, ends, |whole, end| whole.starts_with(end))
+}
+
+pub(super) fn ends_with(state: &State<'_, '_>, whole: &Value, ends: &Value) -> Result<bool, Error> {
+    has_any(state, whole, ends, |whole, end| whole.ends_with(end))
+}
+
+/// Whether a text has a string, or one of a list of them.
+fn has_any(
+    state: &State<'_, '_>,
+    whole: &Value,
+    ends: &Value,
+    has: fn(&str, &str) -> bool,
+) -> Result<bool, Error> {
+    if whole.is_undefined() || ends.is_undefined() {
+        return Ok(false);
+    }
+    let whole = text(state, whole)?;
+    if ends.as_object().is_none() {
+        return Ok(has(&whole, &text(state, ends)?));
+    }
+    Ok(unescaped(state, ends)?.try_iter()?.any(|end| end.as_str().is_some_and(|end| has(&whole, end))))
+}

@@ -1,0 +1,140 @@
+//! Writes a template out for minijinja, with a call of one of our filters wherever the manual departs from Jinja.
+//!
+//! minijinja has no hooks for strings, comparisons or loops. Each call depends only on the tokens beside it, or for a loop on
+//! its body. Every tag stays on its line.
+
+use std::{fmt::Write as _, ops::Range};
+
+use super::{
+    loops::{ForTag, Loops},
+    tokens::{self, Comparison, Tag, Token},
+};
+
+/// Joins the tags and the texts between them.
+pub(super) fn source(text: &str, tags: &[Tag<'_>], gaps: &[Range<usize>], loops: &Loops<'_, '_>) -> String {
+    let mut out = Source(text[gaps[0].clone()].into());
+    for (number, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
+        let start = out.0.len();
+        out.put(tag.open).put(" ");
+        match (tag.keyword(), loops.get(&number)) {
+            (_, Some(head)) => out.for_tag(head),
+            (Some("set"), _) => out.set_tag(&tag.tokens[1..]),
+            (Some(keyword), _) => out.put(keyword).put(" ").expression(&tag.tokens[1..]),
+            (None, _) => out.expression(&tag.tokens),
+        };
+        // The tag's own line breaks, and that of a line without output.
+        let breaks = text[tag.span.start..gap.start].matches('\n').count();
+        let written = out.0[start..].matches('\n').count();
+        out.put(&"\n".repeat(breaks.saturating_sub(written))).put(" ").put(tag.close).put(&text[gap.clone()]);
+    }
+    out.0
+}
+
+struct Source(String);
+
+impl Source {
+    fn put(&mut self, text: &str) -> &mut Self {
+        self.0 += text;
+        self
+    }
+
+    /// A loop sees a backend once for each pool if its body reads `.pool`, and otherwise at most once.
+    fn for_tag(&mut self, head: &ForTag<'_, '_>) -> &mut Self {
+        let selects_by_pool = head.selects_by_pool();
+        self.put("for ").operand(head.target).put(" in (").expression(head.list).put(")|__timed");
+        if let Some(pool) = head.required_pool() {
+            self.put("|__in_pool(").operand(pool).put(")");
+        }
+        if selects_by_pool || head.shows_pool {
+            self.put("|__by_pool");
+        }
+        if !head.condition.is_empty() {
+            self.put(" if (").expression(head.condition).put(")");
+        }
+        if selects_by_pool && !head.shows_pool {
+            self.put(" and ").operand(head.target).put("|__once");
+        }
+        self.put(if head.is_recursive { " recursive" } else { "" })
+    }
+
+    /// Only assignments can build a value step by step, so each is charged for all that the value holds.
+    fn set_tag(&mut self, tokens: &[Token<'_>]) -> &mut Self {
+        let Some(at) = tokens.iter().position(|token| *token == Token::Sign("=")) else {
+            return self.put("set ").expression(tokens);
+        };
+        let target = &tokens[..at];
+        self.put("set ").operand(target).put(" = (").expression(&tokens[at + 1..]).put(")|__charged");
+        if tokens::runs(target).into_iter().flatten().any(|token| matches!(token, Token::Field(_))) {
+            // A namespace may hold itself now, which would overflow the stack later.
+            self.put(" %}{% set __ = [").operand(target).put("]|__charged");
+        }
+        self
+    }
+
+    fn expression(&mut self, tokens: &[Token<'_>]) -> &mut Self {
+        for (clause, end) in tokens::clauses(tokens) {
+            match Comparison::of(clause) {
+                Some(Comparison { left, operator, right }) => self
+                    .put("(")
+                    .operand(left)
+                    .put(")|__compare('")
+                    .put(operator)
+                    .put("', ")
+                    .operand(right)
+                    .put(") "),
+                None => self.operand(clause),
+            };
+            self.operand(end.map(std::slice::from_ref).unwrap_or_default());
+        }
+        self
+    }
+
+    /// Writes tokens that have no comparison outside their brackets.
+    fn operand(&mut self, mut tokens: &[Token<'_>]) -> &mut Self {
+        while !tokens.is_empty() {
+            tokens = self.first_of(tokens);
+            self.put(" ");
+        }
+        self
+    }
+
+    /// Writes the first token and those that belong to it. Returns the rest.
+    fn first_of<'t, 'a>(&mut self, tokens: &'t [Token<'a>]) -> &'t [Token<'a>] {
+        match tokens {
+            [whole @ (Token::Word(_) | Token::Text(_)), slice @ Token::Group('[', bounds), rest @ ..]
+                if bounds.contains(&Token::Sign(":")) =>
+            {
+                self.put("(").token(whole).token(slice).put("|__slice_of(").token(whole).put("))");
+                rest
+            }
+            [format @ Token::Text(_), Token::Sign("%"), rest @ ..] => {
+                let len =
+                    (1..rest.len()).find(|at| matches!(rest[*at], Token::Sign(_))).unwrap_or(rest.len());
+                self.token(format).put("|__percent(").operand(&rest[..len]).put(")");
+                &rest[len..]
+            }
+            [Token::Filter(name), Token::Group('(', arguments), rest @ ..] => {
+                self.put("|__filter('").put(name).put("', ").expression(arguments).put(")");
+                rest
+            }
+            [token, rest @ ..] => {
+                self.token(token);
+                rest
+            }
+            [] => tokens,
+        }
+    }
+
+    fn token(&mut self, token: &Token<'_>) -> &mut Self {
+        match token {
+            Token::Word(text) | Token::Sign(text) => self.put(text),
+            Token::Text(quoted) => self.put("(").put(quoted).put("|safe)"),
+            Token::Field(name) => self.put(".").put(name),
+            Token::Filter(name) => self.put("|__filter('").put(name).put("')"),
+            Token::Group(bracket, inner) => {
+                let _ = write!(self.0, "{bracket} ");
+                self.expression(inner).put(tokens::closing(*bracket))
+            }
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! A backend as templates see it. It has a row for each of its pools, because its state can differ between them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    ops::Range,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use minijinja::{
+    Error, ErrorKind, Value,
+    value::{Enumerator, Object},
+};
+use phalanx::lb::{BackendLabels, BackendState};
+
+use super::marks::plain;
+use crate::agent::sync::lock;
+
+pub(super) const FIELDS: [&str; 14] = [
+    "address",
+    "down",
+    "host",
+    "labels",
+    "name",
+    "only",
+    "pool",
+    "pools",
+    "port",
+    "state",
+    "unhealthy",
+    "weight",
+    "why",
+    "zone",
+];
+/// Stands for every name in a trial rendering, and for the pool. No real name has it.
+pub(super) const SAMPLE: &str = "\0";
+pub(super) const SAMPLE_POOL: &str = "\0pool";
+
+/// A backend in one of its pools. The default is a backend that the fleet does not know.
+#[derive(Clone, Debug, Default)]
+pub(in super::super) struct TemplateRow {
+    pub(crate) name: String,
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) weight: u32,
+    pub(crate) zone: String,
+    pub(crate) pool: String,
+    pub(crate) other_pools: Vec<String>,
+    pub(crate) labels: BackendLabels,
+    pub(crate) state: BackendState,
+    pub(crate) why: String,
+    pub(crate) is_down: bool,
+    pub(crate) is_unhealthy: bool,
+}
+
+impl TemplateRow {
+    pub(super) fn sample() -> Self {
+        let [name, zone, pool] = [SAMPLE, SAMPLE, SAMPLE_POOL].map(String::from);
+        Self { name, zone, pool, address: Some(([192, 0, 2, 1], 80).into()), ..Self::default() }
+    }
+}
+
+/// The rows of one rendering.
+#[derive(Debug)]
+pub(super) struct RowTable {
+    /// The last row is that of an unknown backend.
+    pub(super) rows: Vec<TemplateRow>,
+    /// The number of backends that take requests, by pool.
+    up: BTreeMap<String, usize>,
+    /// The fields that the template does not expect to exist.
+    optional: BTreeSet<String>,
+    /// The row and the name of the last label that was asked for in vain.
+    missed: Mutex<Option<(usize, Value)>>,
+}
+
+impl RowTable {
+    pub(super) fn new(mut rows: Vec<TemplateRow>, optional: BTreeSet<String>) -> Self {
+        let mut up = BTreeMap::new();
+        for row in rows.iter().filter(|row| !row.is_down && row.address.is_some()) {
+            *up.entry(row.pool.clone()).or_default() += 1;
+        }
+        rows.push(TemplateRow::default());
+        Self { rows, up, optional, missed: Mutex::default() }
+    }
+
+    /// Describes the last label that was asked for in vain.
+    pub(super) fn missed_label(&self) -> Option<String> {
+        let (row, label) = lock(&self.missed).take()?;
+        Some(format!("backend {:?} has no label {:?}", self.rows[row].name, label.to_string()))
+    }
+}
+
+/// Shared by the parts of a backend in one loop, and set once the loop has taken one of them.
+pub(super) type SplitMark = Arc<AtomicBool>;
+
+/// A backend in some of its pools.
+#[derive(Clone, Debug)]
+pub(super) struct Item {
+    table: Arc<RowTable>,
+    /// The backend's first row, which identifies it.
+    backend: usize,
+    /// The rows that this item stands for; never empty.
+    rows: Vec<usize>,
+    /// The template has chosen these rows by their pool.
+    is_chosen: bool,
+    is_taken: Option<SplitMark>,
+}
+
+impl Item {
+    pub(super) fn new(table: &Arc<RowTable>, rows: Range<usize>) -> Self {
+        Self {
+            table: Arc::clone(table),
+            backend: rows.start,
+            rows: rows.collect(),
+            is_chosen: false,
+            is_taken: None,
+        }
+    }
+
+    pub(super) fn of(value: &Value) -> Option<&Self> {
+        value.downcast_object_ref()
+    }
+
+    pub(super) const fn backend(&self) -> usize {
+        self.backend
+    }
+
+    pub(super) fn pool(&self) -> &str {
+        &self.first().pool
+    }
+
+    pub(super) fn has_address(&self) -> bool {
+        self.first().address.is_some()
+    }
+
+    pub(super) fn has_several_pools(&self) -> bool {
+        !self.first().other_pools.is_empty()
+    }
+
+    pub(super) const fn is_chosen(&self) -> bool {
+        self.is_chosen
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = Self> {
+        self.rows.iter().map(|row| Self { rows: vec![*row], ..self.clone() })
+    }
+
+    pub(super) fn chosen(&self) -> Self {
+        Self { is_chosen: true, ..self.clone() }
+    }
+
+    pub(super) fn marked(&self, mark: &SplitMark) -> Self {
+        Self { is_taken: Some(Arc::clone(mark)), ..self.chosen() }
+    }
+
+    /// Both as one, if `part` is another part of this backend.
+    pub(super) fn joined(&self, part: &Self) -> Option<Self> {
+        let is_other_part = self.backend == part.backend && !self.rows.contains(&part.rows[0]);
+        is_other_part.then(|| Self { rows: [&self.rows[..], &part.rows].concat(), ..self.clone() })
+    }
+
+    /// Returns true only for the first of a backend's marked parts that it is asked about.
+    pub(super) fn take_once(&self) -> bool {
+        self.is_taken.as_ref().is_none_or(|is_taken| !is_taken.swap(true, Ordering::Relaxed))
+    }
+
+    fn first(&self) -> &TemplateRow {
+        &self.table.rows[self.rows[0]]
+    }
+
+    /// The row that gives the state. A drain in one pool must not be hidden by the others.
+    fn worst(&self) -> &TemplateRow {
+        let down = self.rows.iter().map(|row| &self.table.rows[*row]).filter(|row| row.is_down);
+        down.min_by_key(|row| row.is_unhealthy).unwrap_or_else(|| self.first())
+    }
+}
+
+impl Object for Item {
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        self.get_value_by_str(key.as_str()?)
+    }
+
+    fn get_value_by_str(self: &Arc<Self>, field: &str) -> Option<Value> {
+        let row = self.first();
+        let RowTable { rows, up, .. } = &*self.table;
+        Some(match (field, row.address) {
+            ("address", Some(address)) => address.to_string().into(),
+            ("host", Some(address)) => address.ip().to_string().into(),
+            ("port", Some(address)) => address.port().into(),
+            ("address" | "host" | "port", None) => "".into(),
+            ("name", _) => row.name.as_str().into(),
+            ("zone", _) => row.zone.as_str().into(),
+            ("pool", _) => row.pool.as_str().into(),
+            ("weight", _) => row.weight.max(1).into(), // nginx rejects 0, which sets `down`
+            ("down", _) => self.worst().is_down.into(),
+            ("unhealthy", _) => self.worst().is_unhealthy.into(),
+            ("state", _) => self.worst().state.to_string().into(),
+            ("why", _) => self.worst().why.as_str().into(),
+            ("labels", _) => Value::from_object(LabelsOf(Arc::clone(self))),
+            ("only", _) => {
+                let is_alone = |row: &usize| up.get(&rows[*row].pool) == Some(&1);
+                (!self.worst().is_down && self.rows.iter().any(is_alone)).into()
+            }
+            ("pools", _) => {
+                let TemplateRow { pool, other_pools, .. } = &rows[self.backend];
+                [pool]
+                    .into_iter()
+                    .chain(other_pools)
+                    .filter(|pool| !pool.is_empty())
+                    .map(String::as_str)
+                    .collect()
+            }
+            _ if self.table.optional.contains(field) => return None,
+            // Undefined would be false in a condition, and a misspelt `.down` would hide a drain.
+            _ => Error::new(ErrorKind::InvalidOperation, unknown_field(field)).into(),
+        })
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        Enumerator::Str(&FIELDS)
+    }
+}
+
+#[derive(Debug)]
+struct LabelsOf(Arc<Item>);
+
+impl Object for LabelsOf {
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        let label = self.0.first().labels.get(&*plain(key.as_str()?));
+        if label.is_none() {
+            *lock(&self.0.table.missed) = Some((self.0.backend, key.clone()));
+        }
+        label.map(|label| label.as_str().into())
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        Enumerator::Values(self.0.first().labels.keys().map(|key| key.as_str().into()).collect())
+    }
+}
+
+pub(super) fn unknown_field(name: &str) -> String {
+    format!("the field {name:?} is undefined; use one of .{}", FIELDS.join(", ."))
+}

@@ -1,0 +1,296 @@
+//! Finds a template's tags, and splits each into tokens. It knows brackets and strings, and leaves the grammar to minijinja.
+
+use std::ops::Range;
+
+/// The most tokens of a tag, and the most branches of the open conditions. minijinja's compiler recurses on both.
+pub(super) const CHAIN_MAX: usize = 10_000;
+/// The most open brackets or blocks. minijinja refuses more anyway.
+pub(super) const NESTING_MAX: usize = 150;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Token<'a> {
+    /// A name, a keyword or a number.
+    Word(&'a str),
+    /// Adjacent strings, with their quotes.
+    Text(&'a str),
+    /// A name after a dot.
+    Field(&'a str),
+    /// A name after a bar.
+    Filter(&'a str),
+    Sign(&'a str),
+    /// An opening bracket, and the tokens up to its closing one.
+    Group(char, Vec<Token<'a>>),
+}
+
+/// A `{{ value }}`, a `{% statement %}` or a `{# comment #}`.
+#[derive(Debug)]
+pub(super) struct Tag<'a> {
+    /// The delimiters, each with its `-` or `+`.
+    pub(super) open: &'a str,
+    pub(super) close: &'a str,
+    pub(super) tokens: Vec<Token<'a>>,
+    pub(super) span: Range<usize>,
+    pub(super) line: usize,
+}
+
+impl<'a> Token<'a> {
+    /// The text of a single string without escapes.
+    pub(super) fn literal(&self) -> Option<&'a str> {
+        let Self::Text(quoted) = self else { return None };
+        let text = &quoted[1..quoted.len() - 1];
+        (!text.contains(['\\', '"', '\''])).then_some(text)
+    }
+
+    /// The name in `.name` or `["name"]`.
+    pub(super) fn field(&self) -> Option<&'a str> {
+        match self {
+            Self::Field(name) => Some(name),
+            Self::Group('[', inner) if inner.len() == 1 => inner[0].literal(),
+            _ => None,
+        }
+    }
+}
+
+impl<'a> Tag<'a> {
+    /// The first word of a statement.
+    pub(super) fn keyword(&self) -> Option<&'a str> {
+        match self.tokens.first() {
+            Some(Token::Word(word)) if self.open.starts_with("{%") => Some(word),
+            _ => None,
+        }
+    }
+
+    /// The tag's tokens, and those within each of its brackets.
+    pub(super) fn runs(&self) -> Vec<&[Token<'a>]> {
+        runs(&self.tokens)
+    }
+}
+
+/// These tokens, and those within each of their brackets.
+pub(super) fn runs<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
+    let mut runs = vec![tokens];
+    let mut next = 0;
+    while let Some(run) = runs.get(next).copied() {
+        next += 1;
+        for token in run {
+            if let Token::Group(_, inner) = token {
+                runs.push(inner);
+            }
+        }
+    }
+    runs
+}
+
+/// Splits an expression at each `and`, `or`, `not`, `if`, `else`, comma, colon and `=`, which bind less tightly than a
+/// comparison. Each part comes with the token that ends it.
+pub(super) fn clauses<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<(&'t [Token<'a>], Option<&'t Token<'a>>)> {
+    let mut clauses = Vec::new();
+    let mut start = 0;
+    for (at, token) in tokens.iter().enumerate() {
+        let ends_clause = match token {
+            Token::Word("not") => at == start, // any other belongs to `is not` or `not in`
+            Token::Word("and" | "or" | "if" | "else") | Token::Sign("," | ":" | "=") => true,
+            _ => false,
+        };
+        if ends_clause {
+            clauses.push((&tokens[start..at], Some(token)));
+            start = at + 1;
+        }
+    }
+    clauses.push((&tokens[start..], None));
+    clauses
+}
+
+/// A clause with exactly one operator of comparison.
+pub(super) struct Comparison<'t, 'a> {
+    pub(super) left: &'t [Token<'a>],
+    pub(super) operator: &'a str,
+    pub(super) right: &'t [Token<'a>],
+}
+
+impl<'t, 'a> Comparison<'t, 'a> {
+    pub(super) fn of(clause: &'t [Token<'a>]) -> Option<Self> {
+        use Token::{Sign, Word};
+
+        let mut found = (0..clause.len()).filter_map(|at| {
+            let (left, operator) = match (&clause[..at], &clause[at]) {
+                ([.., Word("is")] | [.., Word("is"), Word("not")], _) => return None,
+                (left, Sign(sign @ ("==" | "!=" | "<" | "<=" | ">" | ">="))) => (left, *sign),
+                ([left @ .., Word("not")], Word("in")) => (left, "not in"),
+                (left, Word("in")) => (left, "in"),
+                _ => return None,
+            };
+            Some(Self { left, operator, right: &clause[at + 1..] })
+        });
+        let first = found.next()?;
+        let is_whole = !first.left.is_empty() && !first.right.is_empty();
+        (is_whole && found.next().is_none()).then_some(first)
+    }
+}
+
+pub(super) const fn closing(bracket: char) -> &'static str {
+    match bracket {
+        '(' => ")",
+        '[' => "]",
+        _ => "}",
+    }
+}
+
+/// Finds all tags. Errors name the line.
+pub(super) fn tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
+    let mut scanner = Scanner { text, at: 0, tokens: 0 };
+    let mut tags = Vec::<Tag<'_>>::new();
+    let mut line = 1;
+    loop {
+        let last = tags.last();
+        let is_raw = last.and_then(Tag::keyword) == Some("raw");
+        let Some(start) = scanner.next_tag(is_raw) else { return Ok(tags) };
+        line += text[last.map_or(0, |last| last.span.start)..start].matches('\n').count();
+        tags.push(scanner.tag(start, line).map_err(|fault| format!("line {line}: {fault}"))?);
+    }
+}
+
+struct Scanner<'a> {
+    text: &'a str,
+    at: usize,
+    /// The tokens of the current tag so far.
+    tokens: usize,
+}
+
+impl<'a> Scanner<'a> {
+    fn rest(&self) -> &'a str {
+        &self.text[self.at..]
+    }
+
+    fn take(&mut self, len: usize) -> &'a str {
+        let taken = &self.rest()[..len];
+        self.at += len;
+        taken
+    }
+
+    fn take_while(&mut self, fits: impl Fn(char) -> bool) -> &'a str {
+        let rest = self.rest();
+        self.take(rest.find(|c| !fits(c)).unwrap_or(rest.len()))
+    }
+
+    /// The start of the next tag. Within `raw`, only its end is one.
+    fn next_tag(&self, is_raw: bool) -> Option<usize> {
+        let rest = self.rest();
+        let is_tag = |start: &usize| match rest[start + 1..].split_at_checked(1) {
+            Some(("%", inner)) if is_raw => {
+                inner.trim_start_matches(['-', '+']).trim_start().starts_with("endraw")
+            }
+            Some(("{" | "%" | "#", _)) => !is_raw,
+            _ => false,
+        };
+        rest.match_indices('{').map(|(start, _)| start).find(is_tag).map(|start| self.at + start)
+    }
+
+    fn tag(&mut self, start: usize, line: usize) -> Result<Tag<'a>, String> {
+        self.at = start;
+        self.tokens = 0;
+        let open = self.take(if self.rest()[2..].starts_with(['-', '+']) { 3 } else { 2 });
+        let (tokens, close) = match &open[..2] {
+            "{{" => self.tokens_up_to("}}", 0)?,
+            "{%" => self.tokens_up_to("%}", 0)?,
+            _ => (Vec::new(), self.end_comment()?),
+        };
+        Ok(Tag { open, close, tokens, span: start..self.at, line })
+    }
+
+    fn end_comment(&mut self) -> Result<&'a str, String> {
+        let (comment, _) = self.rest().split_once("#}").ok_or("syntax error: #} is missing")?;
+        let control = usize::from(comment.ends_with(['-', '+']));
+        self.at += comment.len() - control;
+        Ok(self.take(control + 2))
+    }
+
+    /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is written.
+    fn tokens_up_to(&mut self, close: &str, depth: usize) -> Result<(Vec<Token<'a>>, &'a str), String> {
+        let mut tokens = Vec::new();
+        loop {
+            self.take_while(char::is_whitespace);
+            let control = usize::from(depth == 0 && self.rest().starts_with(['-', '+']));
+            if self.rest()[control..].starts_with(close) {
+                return Ok((tokens, self.take(control + close.len())));
+            }
+            self.tokens += 1;
+            if self.tokens > CHAIN_MAX || depth > NESTING_MAX {
+                return Err(too_many_parts());
+            }
+            match self.rest().chars().next() {
+                None | Some(')' | ']' | '}') => return Err(format!("syntax error: {close} is missing")),
+                Some(first) => tokens.push(self.token(first, depth)?),
+            }
+        }
+    }
+
+    fn token(&mut self, first: char, depth: usize) -> Result<Token<'a>, String> {
+        let rest = self.rest();
+        Ok(match first {
+            '(' | '[' | '{' => {
+                self.at += 1;
+                Token::Group(first, self.tokens_up_to(closing(first), depth + 1)?.0)
+            }
+            '"' | '\'' => {
+                Token::Text(self.take(strings_len(rest).ok_or("syntax error: a string has no end")?))
+            }
+            '.' => Token::Field(self.name_after_sign()),
+            '|' => Token::Filter(self.name_after_sign()),
+            '0'..='9' => Token::Word(self.take(number_len(rest))),
+            _ if is_name(first) => Token::Word(self.take_while(is_name)),
+            _ if matches!(rest.get(..2), Some("==" | "!=" | "<=" | ">=" | "**" | "//")) => {
+                Token::Sign(self.take(2))
+            }
+            _ => Token::Sign(self.take(first.len_utf8())),
+        })
+    }
+
+    fn name_after_sign(&mut self) -> &'a str {
+        self.at += 1;
+        self.take_while(char::is_whitespace);
+        self.take_while(is_name)
+    }
+}
+
+pub(super) fn too_many_parts() -> String {
+    format!("a tag or a condition has over {CHAIN_MAX} parts or {NESTING_MAX} levels; split it")
+}
+
+fn is_name(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+/// The length of a number such as `0x1f` or `1.5e-3`.
+fn number_len(text: &str) -> usize {
+    let bytes = text.as_bytes();
+    let ends = |at: &usize| {
+        let precedes_digit = bytes.get(at + 1).is_some_and(u8::is_ascii_digit);
+        match bytes[*at] {
+            b'.' => !precedes_digit,
+            b'-' | b'+' => !precedes_digit || !matches!(bytes[at - 1], b'e' | b'E'),
+            byte => !byte.is_ascii_alphanumeric() && byte != b'_',
+        }
+    };
+    (1..bytes.len()).find(ends).unwrap_or(bytes.len())
+}
+
+/// The length of the strings at the start of a text; `None` if one has no end.
+fn strings_len(text: &str) -> Option<usize> {
+    let mut end = 0;
+    let mut quote = None;
+    let mut bytes = text.bytes().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match (quote, byte) {
+            (Some(_), b'\\') => _ = bytes.next(),
+            (Some(open), _) if byte == open => {
+                quote = None;
+                end = at + 1;
+            }
+            (None, b'"' | b'\'') => quote = Some(byte),
+            (None, _) if !byte.is_ascii_whitespace() => break,
+            _ => {}
+        }
+    }
+    quote.is_none().then_some(end)
+}
