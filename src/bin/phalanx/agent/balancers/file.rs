@@ -19,6 +19,12 @@ pub(super) struct GeneratedFile {
     stamp: Option<FileStamp>,
 }
 
+/// The contents of a generated file at one moment, and those that phalanx had last written.
+pub(super) struct FileSnapshot {
+    found: Option<Vec<u8>>,
+    written: Option<Vec<u8>>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileStatus {
     Same,
@@ -79,8 +85,7 @@ impl GeneratedFile {
             FileStatus::Written
         };
         if self.written.as_deref() != Some(contents) {
-            self.copy(contents, "last")?;
-            self.written = Some(contents.into());
+            self.remember(contents.into())?;
         }
         Ok(status)
     }
@@ -111,10 +116,24 @@ impl GeneratedFile {
             .filter(|_| self.written.is_none() || self.read().is_ok_and(|found| found == self.written))
     }
 
-    /// Restores the previous contents after a failed check.
-    pub(super) fn put_back(&mut self, old: Option<&[u8]>) -> io::Result<()> {
+    pub(super) fn snapshot(&self) -> io::Result<FileSnapshot> {
+        Ok(FileSnapshot { found: self.read()?, written: self.written.clone() })
+    }
+
+    /// Restores the file after a failed check, and the knowledge of who wrote it.
+    pub(super) fn put_back(&mut self, FileSnapshot { found, written }: FileSnapshot) -> io::Result<()> {
         self.forget();
-        old.map_or_else(|| fs::remove_file(&self.path), |old| replace(&self.path, old).map(drop))
+        match found {
+            Some(found) => _ = replace(&self.path, &found)?,
+            None => fs::remove_file(&self.path)?,
+        }
+        written.map_or(Ok(()), |written| self.remember(written))
+    }
+
+    fn remember(&mut self, written: Vec<u8>) -> io::Result<()> {
+        self.copy(&written, "last")?;
+        self.written = Some(written);
+        Ok(())
     }
 
     /// Called before each write, so that a crash cannot make the write look like a manual edit.
@@ -150,6 +169,21 @@ pub(super) fn unwritable(path: &Path) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_that_is_put_back_after_a_failed_check_is_still_the_agents_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = GeneratedFile::new(dir.path().join("f"));
+        fs::write(file.path(), "by hand").unwrap();
+        file.settle(b"1").unwrap();
+        let before = file.snapshot().unwrap();
+        file.settle(b"2").unwrap();
+        file.put_back(before).unwrap();
+        let mut file = GeneratedFile::new(file.path); // the agent restarts
+        assert!(!file.is_foreign());
+        file.settle(b"2").unwrap();
+        assert_eq!(fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap(), "by hand");
+    }
 
     #[test]
     fn a_file_that_was_changed_by_hand_stays_until_there_is_news_and_is_kept() {

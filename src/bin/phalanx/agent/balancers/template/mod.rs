@@ -302,7 +302,7 @@ impl Program {
     async fn reload(&mut self, contents: &str) -> io::Result<()> {
         let TemplateSettings { target, check, command, dir, .. } = self.settings.clone();
         fs::write(self.pending(), "")?;
-        let old = self.file.read()?;
+        let before = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
         let begun = clock::now();
         let output = beside(&target, "output");
@@ -315,7 +315,7 @@ impl Program {
                 format!("{target}: the check failed, so the old file stays: {fault}"),
                 clock::now(),
             );
-            return self.file.put_back(old.as_deref());
+            return self.file.put_back(before);
         }
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
         // The command only signals nginx: new workers are the evidence.
