@@ -9,6 +9,9 @@ use std::{
 use phalanx::for_command::files::{FileStamp, Replacement, beside, replace};
 use rustix::fs::Access;
 
+/// The most backups besides the latest. The first ones stay, since the user's original is among them.
+const BACKUPS_MAX: usize = 20;
+
 /// A generated file and the contents that phalanx last wrote to it, of which a hidden copy outlives the agent.
 #[derive(Debug)]
 pub(super) struct GeneratedFile {
@@ -75,7 +78,7 @@ impl GeneratedFile {
             return Ok(FileStatus::ByHand);
         } else {
             if let Some(found) = found.filter(|found| Some(found.as_slice()) != should) {
-                let old = self.copy(&found, "old")?;
+                let old = self.back_up(&found)?;
                 let path = self.path.display();
                 let old = old.display();
                 tracing::info!(%path, %old, "replacing a file that phalanx did not write; a backup is kept");
@@ -136,6 +139,19 @@ impl GeneratedFile {
         Ok(())
     }
 
+    /// Saves contents that phalanx did not write. An earlier backup gets the first number that is free.
+    fn back_up(&self, contents: &[u8]) -> io::Result<PathBuf> {
+        if let Ok(earlier) = fs::read(beside(&self.path, "old"))
+            && earlier != contents
+        {
+            let mut numbered = (1..=BACKUPS_MAX).map(|number| format!("old-{number}"));
+            if let Some(free) = numbered.find(|suffix| !beside(&self.path, suffix).exists()) {
+                self.copy(&earlier, &free)?;
+            }
+        }
+        self.copy(contents, "old")
+    }
+
     /// Called before each write, so that a crash cannot make the write look like a manual edit.
     fn forget(&mut self) {
         self.written = None;
@@ -183,6 +199,18 @@ mod tests {
         assert!(!file.is_foreign());
         file.settle(b"2").unwrap();
         assert_eq!(fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap(), "by hand");
+    }
+
+    #[test]
+    fn the_backup_of_an_edit_does_not_destroy_that_of_the_original() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = GeneratedFile::new(dir.path().join("f"));
+        for (by_hand, generated) in [("original", "1"), ("edit", "2"), ("edit", "3")] {
+            fs::write(file.path(), by_hand).unwrap();
+            file.settle(generated.as_bytes()).unwrap();
+        }
+        let backup = |suffix| fs::read_to_string(beside(file.path(), suffix)).unwrap_or_default();
+        assert_eq!(["old", "old-1", "old-2"].map(backup), ["edit", "original", ""]);
     }
 
     #[test]
