@@ -58,9 +58,10 @@ impl GeneratedFile {
     }
 
     /// Whether the file was written, replaced or removed since the last call, by anyone.
-    pub(super) fn is_touched(&mut self) -> bool {
-        let stamp = FileStamp::of(&self.path);
-        std::mem::replace(&mut self.stamp, stamp) != stamp
+    pub(super) fn take_touch(&mut self) -> bool {
+        let before = self.stamp;
+        self.stamp = FileStamp::of(&self.path);
+        self.stamp != before
     }
 
     /// Whether [`Self::settle`] would write `contents` over `found`.
@@ -114,9 +115,9 @@ impl GeneratedFile {
 
     /// The contents without verdicts, unless the file has no verdict or was edited by hand.
     pub(super) fn neutral(&self) -> Option<Vec<u8>> {
-        self.neutral
-            .clone()
-            .filter(|_| self.written.is_none() || self.read().is_ok_and(|found| found == self.written))
+        let neutral = self.neutral.as_ref()?;
+        let is_unedited = self.written.is_none() || self.read().is_ok_and(|found| found == self.written);
+        is_unedited.then(|| neutral.clone())
     }
 
     pub(super) fn snapshot(&self) -> io::Result<FileSnapshot> {

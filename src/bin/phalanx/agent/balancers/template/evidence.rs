@@ -53,13 +53,15 @@ impl Program {
     pub(super) fn report(&mut self) {
         let lag = self.lag();
         let Some(targets) = &self.targets else {
-            return match &self.contents {
+            match &self.contents {
                 Ok(_) => self.bridge.report_unsteered(),
                 Err(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
-            };
+            }
+            return;
         };
         if self.finder.is_missing() {
-            return self.report_absence(lag);
+            self.report_absence(lag);
+            return;
         }
         let mut report = BalancerReport::default();
         for places in targets.chunk_by(|a, b| a.name == b.name) {
@@ -68,7 +70,9 @@ impl Program {
             let is_partly_ordered = places.iter().any(|place| place.is_ordered() != places[0].is_ordered());
             let gate = if is_partly_ordered { Gate::Unknown(IN_OTHER_POOLS.into()) } else { gate };
             for place in places.iter().map(DesiredBackend::in_pool) {
-                self.bridge.scopes.of(&place).for_each(|scope| report.count(scope, 0, &gate));
+                for scope in self.bridge.scopes.of(&place) {
+                    report.count(scope, 0, &gate);
+                }
             }
         }
         if !(self.is_written && self.load.is_loaded()) {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use phalanx::for_command::backoff;
 use tokio::time::Instant;
 
 /// A program that has not loaded a file within this time has rejected it.
@@ -77,7 +78,7 @@ impl FileLoad {
     /// Takes note that `check` or `command` has failed.
     pub(super) fn fail(&mut self, contents: &str, why: String, now: Instant) {
         let tries = self.failure.as_ref().filter(|it| it.contents == contents).map_or(0, |it| it.tries);
-        let again = now + RETRY.saturating_mul(1 << tries.min(10)).min(RETRY_MAX);
+        let again = now + backoff::after(tries, RETRY, RETRY_MAX);
         self.failure = Some(Failure { contents: contents.into(), why, tries: tries + 1, again });
         self.stage = Stage::Unknown;
     }

@@ -93,7 +93,7 @@ impl Program {
             let queries = self.bridge.take_queries();
             let edit = self.source.refresh();
             let was_rendered = self.render_if_changed(edit == Ok(true));
-            let was_touched = self.file.is_touched();
+            let was_touched = self.file.take_touch();
             let lag = self.lag();
             if was_rendered || was_touched || self.load.is_under_way() || lag.is_some() {
                 self.follow().await;

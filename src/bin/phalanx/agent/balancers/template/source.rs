@@ -77,11 +77,15 @@ impl TemplateSource {
     fn look(&mut self) -> Result<Arc<Version>, String> {
         let before = self.latest.take();
         let text = text_of(&self.path)?;
-        let latest = before.filter(|before| before.text == text).unwrap_or_else(|| {
-            let template = usable(&self.path, &text);
-            Arc::new(Version { text, since: clock::now(), template, exhausted: Mutex::default() })
-        });
-        Ok(Arc::clone(self.latest.insert(latest)))
+        let latest = match before {
+            Some(before) if before.text == text => before,
+            _ => {
+                let template = usable(&self.path, &text);
+                Arc::new(Version { text, since: clock::now(), template, exhausted: Mutex::default() })
+            }
+        };
+        self.latest = Some(Arc::clone(&latest));
+        Ok(latest)
     }
 
     /// Renders the text in use; `None` if there has been none. A backend has one target for each pool, and they are adjacent.
@@ -96,11 +100,13 @@ impl TemplateSource {
             return Err(error.clone());
         }
         let contents = live.template.as_ref()?.render(targets.iter().map(row).collect(), node, zone);
-        contents.map(Some).map_err(|fault| {
-            let error = format!("template {} {}", self.path.display(), fault.text);
-            *lock(&live.exhausted) = fault.is_exhausted.then(|| (clock::now(), error.clone()));
-            error
-        })
+        let fault = match contents {
+            Ok(contents) => return Ok(Some(contents)),
+            Err(fault) => fault,
+        };
+        let error = format!("template {} {}", self.path.display(), fault.text);
+        *lock(&live.exhausted) = fault.is_exhausted.then(|| (clock::now(), error.clone()));
+        Err(error)
     }
 
     /// The pools that the template takes backends from; `None` unless each of its loops selects by pool.

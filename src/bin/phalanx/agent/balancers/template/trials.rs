@@ -33,51 +33,70 @@ impl Trials {
 impl Program {
     /// Renders the template with one backend in another state, or without it; `None` if that fails.
     fn render_with(&self, name: &str, state: Option<BackendState>) -> Option<String> {
-        let all = || self.targets.iter().flatten();
-        let own: Vec<_> = all().filter(|target| target.name == name).collect();
-        let render = |others: usize| {
-            let mut targets: Vec<_> =
-                all().filter(|target| target.name != name).take(others).cloned().collect();
-            for own in &own {
-                let plain =
-                    |state| DesiredBackend { state, weight: Some(1), why: String::new(), ..(*own).clone() };
-                // With two more backends in its pool, the file cannot differ by `.only` alone.
-                let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
-                let filler =
-                    |name: &str| DesiredBackend { name: name.into(), address, ..plain(BackendState::Ready) };
-                targets.extend(state.map(plain).into_iter().chain(["~1", "~2"].map(filler)));
+        self.render_among(TRIAL_OTHERS, name, state).or_else(|| self.render_among(usize::MAX, name, state))
+    }
+
+    /// Like `render_with`, with at most that many other backends.
+    fn render_among(&self, others: usize, name: &str, state: Option<BackendState>) -> Option<String> {
+        let all = self.targets.iter().flatten();
+        let mut targets: Vec<_> =
+            all.clone().filter(|target| target.name != name).take(others).cloned().collect();
+        for own in all.filter(|target| target.name == name) {
+            let plain = DesiredBackend { weight: Some(1), why: String::new(), ..own.clone() };
+            if let Some(state) = state {
+                targets.push(DesiredBackend { state, ..plain.clone() });
             }
-            targets.sort_by(|a, b| a.name.cmp(&b.name));
-            self.rendered(&targets).ok().flatten()
-        };
-        render(TRIAL_OTHERS).or_else(|| render(usize::MAX))
+            // With two more backends in its pool, the file cannot differ by `.only` alone.
+            for filler in ["~1", "~2"] {
+                let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
+                targets.push(DesiredBackend {
+                    name: filler.into(),
+                    address,
+                    state: BackendState::Ready,
+                    ..plain.clone()
+                });
+            }
+        }
+        targets.sort_by(|a, b| a.name.cmp(&b.name));
+        self.rendered(&targets).ok().flatten()
+    }
+
+    fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
+        [BackendState::Ready, BackendState::Draining].map(|state| self.render_with(name, Some(state)))
+    }
+
+    /// The addresses that the template itself has for a backend.
+    fn written_addresses(&self, name: &str) -> BTreeSet<String> {
+        let [ready, drained] = self.render_ready_and_drained(name).map(Option::unwrap_or_default);
+        addresses_between(&ready, &drained).into_iter().map(Into::into).collect()
+    }
+
+    /// Whether a backend stands in the file just the same when it is drained.
+    fn ignores_drain_of(&self, name: &str) -> bool {
+        let [ready, drained] = self.render_ready_and_drained(name);
+        ready == drained && (ready.is_none() || ready != self.render_with(name, None))
+    }
+
+    fn update_trials(&mut self) {
+        if self.trials.written.is_none() {
+            let named = self.source.named().into_iter();
+            self.trials.written =
+                Some(named.map(|name| (name.clone(), self.written_addresses(&name))).collect());
+        }
+        let before = std::mem::take(&mut self.trials.is_ignored);
+        if self.settings.process.is_none() {
+            return;
+        }
+        for target in self.targets.iter().flatten().filter(|target| target.is_ordered()) {
+            let is_ignored =
+                before.get(&target.name).copied().unwrap_or_else(|| self.ignores_drain_of(&target.name));
+            self.trials.is_ignored.insert(target.name.clone(), is_ignored);
+        }
     }
 
     /// Brings the trials up to date, and gives the witness the addresses of all backends of the template.
     pub(super) fn list_addresses(&mut self) {
-        let both = |program: &Self, name: &str| {
-            [BackendState::Ready, BackendState::Draining].map(|state| program.render_with(name, Some(state)))
-        };
-        if self.trials.written.is_none() {
-            let written = |name: String| {
-                let [ready, drained] = both(self, &name).map(Option::unwrap_or_default);
-                (name, addresses_between(&ready, &drained).into_iter().map(Into::into).collect())
-            };
-            self.trials.written = Some(self.source.named().into_iter().map(written).collect());
-        }
-        let before = std::mem::take(&mut self.trials.is_ignored);
-        for target in self
-            .targets
-            .iter()
-            .flatten()
-            .filter(|target| target.is_ordered() && self.settings.process.is_some())
-        {
-            let is_ignored = before.get(&target.name).copied().unwrap_or_else(|| {
-                let [ready, drained] = both(self, &target.name);
-                ready == drained && (ready.is_none() || ready != self.render_with(&target.name, None))
-            });
-            self.trials.is_ignored.insert(target.name.clone(), is_ignored);
-        }
+        self.update_trials();
         let resolved = |word: &String| match word.parse::<IpAddr>() {
             Ok(ip) => vec![SocketAddr::new(ip, 0)],
             Err(_) => self.bridge.node.names.lookup(word).unwrap_or_default(),
