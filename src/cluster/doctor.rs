@@ -1,7 +1,6 @@
 //! Diagnoses a configuration file without starting a node. Binds the node's port briefly, and contacts only issuers.
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket},
     path::{Path, PathBuf},
     sync::mpsc,
@@ -14,7 +13,7 @@ use crate::{
     config::{Checked, SEEDS_FILE_LEN_MAX, add_unreported, read_bounded, seeds_in},
     identity::{Phase, examine},
     net::reach,
-    util::{clock, shown},
+    util::{clock, files::Replacement, shown},
 };
 #[cfg(feature = "authority")]
 use crate::{driver::enrolment::trial, identity::enrolment::contacts::Contacts};
@@ -209,10 +208,9 @@ fn unwritable(dir: &Path) -> Option<String> {
     ))
 }
 
-/// Creates an empty file, and removes it.
+/// Creates an empty file of a new name beside `probe`, and removes it.
 fn try_writing(probe: &Path) -> std::io::Result<()> {
-    fs::write(probe, "")?;
-    fs::remove_file(probe)
+    Replacement::anew(probe, 0o600).map(drop)
 }
 
 /// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be written later.
@@ -282,4 +280,20 @@ fn as_fault(key: &str, value: &str, error: &Error) -> ConfigFault {
         other => (other.to_string(), "correct it".into()),
     };
     ConfigFault::new(key, value, fault, remedy)
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_probe_of_a_directory_follows_no_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("target");
+        std::fs::write(&target, "kept").unwrap();
+        std::os::unix::fs::symlink(&target, dir.path().join("doctor.new")).unwrap();
+        assert_eq!(unwritable(dir.path()), None);
+        assert_eq!(std::fs::read_to_string(&target).unwrap(), "kept");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing else is left");
+    }
 }
