@@ -19,14 +19,14 @@ pub(crate) const REASON_LEN_MAX: usize = 256;
 /// Escapes and truncates `text`, so that a peer cannot inject lines or terminal sequences into a log.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line = String::new();
-    for character in text.chars().take(REASON_LEN_MAX) {
-        match character {
-            '"' | '\'' => line.push(character),
-            other => line.extend(other.escape_debug()),
-        }
+    for character in text.chars() {
         if line.len() >= REASON_LEN_MAX {
             line.push('…');
             break;
+        }
+        match character {
+            '"' | '\'' => line.push(character),
+            other => line.extend(other.escape_debug()),
         }
     }
     line
@@ -308,6 +308,13 @@ mod tests {
         assert_eq!(quoted("a\n\u{1b}[31m"), r#""a\n\u{1b}[31m""#);
         assert_eq!(path(Path::new("a\r\n/é")), "a\\r\\n/é");
         assert!(quoted(&"x".repeat(10_000)).len() < 200);
+    }
+
+    #[test]
+    fn a_reason_ends_in_an_ellipsis_only_if_it_was_cut() {
+        let longest = "x".repeat(REASON_LEN_MAX);
+        assert_eq!(one_line(&longest), longest);
+        assert_eq!(one_line(&format!("{longest}y")), format!("{longest}…"));
     }
 
     mod slow {
