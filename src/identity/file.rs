@@ -151,10 +151,10 @@ pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>
         staged.push(stage(path, draft).map_err(|source| unwritable(path, source))?);
     }
     for (path, replacement) in paths.iter().zip(staged) {
-        replacement.publish().map_err(|source| unwritable(path, source))?;
+        replacement.publish().map_err(|source| unfinished(path, source))?;
         step();
     }
-    files::sync(dir).map_err(|source| unwritable(dir, source))?;
+    files::sync(dir).map_err(|source| unfinished(dir, source))?;
     Ok(paths)
 }
 
@@ -186,6 +186,12 @@ fn prepare(dir: &Path) -> Result<(), Error> {
 
 fn unwritable(path: &Path, source: io::Error) -> Error {
     let remedy = "check the directory, its owner and the free space; existing files were left as they were";
+    Error::file("write", path, source, remedy)
+}
+
+/// The error once the renaming has begun.
+fn unfinished(path: &Path, source: io::Error) -> Error {
+    let remedy = "check the directory, its owner and the free space; some files may have been replaced";
     Error::file("write", path, source, remedy)
 }
 
@@ -308,6 +314,16 @@ mod tests {
         assert!(error.contains("cannot write"), "{error}");
         assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).unwrap(), "old");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn a_write_that_fails_halfway_does_not_claim_that_nothing_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
+        let draft = |name| Draft { name, bytes: b"new".to_vec(), secret: true };
+        let error = write_all(dir.path(), &[draft("ca.pem"), draft("key.pem")]).unwrap_err().to_string();
+        assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).unwrap(), "new");
+        assert!(error.contains("some files may have been replaced"), "{error}");
     }
 
     #[test]
