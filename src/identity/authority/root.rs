@@ -182,8 +182,9 @@ impl Root {
 
     /// Adds an entry whose time matters, or gives it a later one.
     pub(super) fn revoke_as_of(&self, serial: &[u8], at: i64) -> Result<(), Error> {
-        let at = at.max(self.revoked_at(serial).unwrap_or(at));
         let mut revocations = self.revocations();
+        let old = revocations.revoked.iter().find(|(other, _)| other == serial);
+        let at = old.map_or(at, |(_, old_at)| at.max(*old_at));
         let others = revocations.revoked.iter().filter(|(other, _)| other != serial);
         let revoked = others.cloned().chain([(serial.to_vec(), at)]).collect();
         *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
