@@ -82,6 +82,10 @@ pub(crate) fn sign(dir: &Path, csr: &Path, id: &str, out: &Path, terms: &Terms) 
     let id = NodeId::new(id)?;
     let authority = Authority::load(dir)?;
     let validity = agree(&authority, &id, terms)?;
+    // A directory without a key is no node's own, and may serve one request after another.
+    if out.join("key.pem").exists() {
+        refuse_foreign_key(out, &id)?;
+    }
     let certificate = authority.sign_csr_file(csr, &id, validity)?;
     let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after(), terms, &authority);
     authority.write_to(dir)?;
@@ -349,4 +353,24 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
 
 fn to_node(out: &Path) -> String {
     format!("copy the files in {} to the node, and keep key.pem readable to its owner only", shell(out))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signing_keeps_the_certificate_beside_the_key_of_another_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let [home, first, second] = ["ca", "lb-1", "lb-2"].map(|name| dir.path().join(name));
+        let terms = Terms { days: 90, zone: None, grant: Vec::new() };
+        Authority::generate("edge").unwrap().write_to(&home).unwrap();
+        assert!(issue(&home, "lb-1", &first, &terms).is_ok());
+        assert!(csr("lb-2", &second, false).is_ok());
+        let request = second.join("node.csr");
+        let before = std::fs::read(first.join("cert.pem")).unwrap();
+        assert!(sign(&home, &request, "lb-2", &first, &terms).is_err());
+        assert_eq!(std::fs::read(first.join("cert.pem")).unwrap(), before);
+        assert!(sign(&home, &request, "lb-2", &second, &terms).is_ok());
+    }
 }
