@@ -15,7 +15,7 @@ use crate::{
 
 /// The longest output, in bytes: 400 for each backend of a full list.
 const OUTPUT_MAX: usize = 8 << 20;
-/// The bytes of the standard error that are searched for a last line, and the characters of that line that are shown.
+/// The bytes that are kept of the end of the standard error, and the characters of its last line that are shown.
 const ERRORS_MAX: usize = 16 << 10;
 const SHOWN_MAX: usize = 300;
 /// Once the command has ended, a pipe that is silent for this long counts as closed. A child in the background may keep
@@ -61,7 +61,8 @@ async fn last_line(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<boo
     let mut said = Vec::new();
     let reading = async {
         while pipe.read_buf(&mut said).await? > 0 {
-            said.truncate(ERRORS_MAX);
+            let surplus = said.len().saturating_sub(ERRORS_MAX);
+            said.drain(..surplus);
         }
         io::Result::Ok(())
     };
@@ -77,4 +78,16 @@ async fn last_line(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<boo
 async fn quiet_after_end(ended: &watch::Receiver<bool>) {
     let _ = ended.clone().wait_for(|ended| *ended).await; // the sender outlives this future
     sleep(QUIET).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_last_line_of_long_errors_is_shown() {
+        let errors = format!("{}no such host\n", "trying again\n".repeat(ERRORS_MAX / 4));
+        let (_running, ended) = watch::channel(false);
+        assert_eq!(last_line(errors.as_bytes(), &ended).await.unwrap(), ": no such host");
+    }
 }
