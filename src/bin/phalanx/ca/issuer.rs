@@ -163,9 +163,14 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
         .issuers()
         .into_iter()
         .filter(|other| other.standing == Standing::Valid && other.name != name);
-    let mut seeds: Vec<_> =
-        others.filter_map(|it| Some(format!("{}:{CLUSTER_PORT}", it.address.rsplit_once(':')?.0))).collect();
-    seeds.dedup();
+    let mut seeds = Vec::new();
+    for other in others {
+        let Some((host, _)) = other.address.rsplit_once(':') else { continue };
+        let seed = format!("{host}:{CLUSTER_PORT}");
+        if !seeds.contains(&seed) {
+            seeds.push(seed);
+        }
+    }
     seeds
 }
 
@@ -264,4 +269,20 @@ fn described(issuer: &IssuerInfo) -> Value {
         "under_old_root": issuer.under_old_root,
         "grants": issuer.grants,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_of_several_issuers_is_one_seed() {
+        let authority = Authority::generate("edge").unwrap();
+        for (name, address) in
+            [("a", "one.example:7947"), ("b", "two.example:7947"), ("c", "one.example:7948")]
+        {
+            authority.create_issuer(name, address, Validity::days(400)).unwrap();
+        }
+        assert_eq!(agents_of_others(&authority, "d"), ["one.example:7946", "two.example:7946"]);
+    }
 }
