@@ -87,6 +87,7 @@ impl Config {
             ("tls.cert", cert),
             ("tls.key", key),
             ("tls.crl", crl),
+            ("tls.token-file", &self.token_file),
         ];
         let mut warnings = Vec::new();
         for (key, path) in files {

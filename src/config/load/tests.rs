@@ -428,6 +428,12 @@ fn a_tilde_is_the_home_directory_unless_there_is_one_of_that_name() {
 }
 
 #[test]
+fn a_placeholder_in_the_path_of_the_token_is_warned_of() {
+    let config = Config { token_file: Some("${TOKEN}".into()), ..Config::default() };
+    assert!(config.unfilled()[0].starts_with("tls.token-file = "));
+}
+
+#[test]
 fn settings_in_the_wrong_place_are_named_and_those_of_other_programs_are_not() {
     let warnings = |text: &str| Config::from_toml(text).unwrap().warnings(None);
     for (text, warning) in [
