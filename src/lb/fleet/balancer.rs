@@ -40,6 +40,9 @@ impl Balancer {
     pub fn report(&self, carried: BTreeMap<String, Carried>) {
         let is_news = self.fleet.drains.locals().update(&self.name, |balancer| {
             balancer.carried = carried;
+            if balancer.is_silent {
+                balancer.fault = None; // it was the reason for the silence
+            }
             balancer.is_silent = false;
         });
         if is_news {
@@ -158,5 +161,23 @@ impl Drop for Balancer {
 impl fmt::Debug for Balancer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Balancer").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lb::{BalancerCondition, Fleet};
+    use crate::{Cluster, Config};
+
+    #[tokio::test]
+    async fn a_report_ends_the_fault_of_a_silence() {
+        let cluster = Cluster::new(Config::default()).unwrap();
+        let fleet = Fleet::attach(&cluster).unwrap();
+        let balancer = fleet.balancer("haproxy");
+        balancer.report_silence(BalancerStatus::new(BalancerCondition::Unreachable, "no socket"));
+        balancer.report(BTreeMap::new());
+        let statuses = balancer.fleet.drains.locals().each(BalancerView::status);
+        assert_eq!(statuses["haproxy"], BalancerStatus::default());
     }
 }
