@@ -240,6 +240,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         let gone = self.stored.iter().filter(|(_, stored)| stored.reading != reading);
         let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
         for key in gone {
+            self.repairs.remove(&*key);
             self.stored.remove(&key);
             self.show(&key, None, changes);
         }
@@ -265,5 +266,36 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
 
     fn unreadable(&self) -> u64 {
         self.unreadable.count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An entry whose record always needs a repair.
+    #[derive(Clone, PartialEq)]
+    struct Lacking;
+
+    impl ListEntry for Lacking {
+        type Past = u8;
+
+        fn read(record: &SyncableState, _: bool, _: &mut u8) -> Result<ReadEntry<Self>, Error> {
+            let options = Options { ttl: None, urgent: true };
+            Ok(ReadEntry { entry: Some(Self), repair: Some((record.value.clone(), options)) })
+        }
+    }
+
+    #[test]
+    fn an_entry_that_has_vanished_is_not_repaired() {
+        let node = NodeId::new("lb-1").unwrap();
+        let mut list = SharedList::<Lacking>::new("backend", node.clone());
+        let mut changes = Changes::new(false);
+        let record = SyncableState::new("backend", "web-1", Value::encode(&1_u8).unwrap(), 1, node);
+        list.put(&record, &mut changes);
+        assert!(list.has_writes());
+        list.begin_reading(false, Moment::ZERO);
+        list.end_reading(Moment::ZERO, &mut changes);
+        assert!(!list.has_writes());
     }
 }
