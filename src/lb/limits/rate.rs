@@ -157,6 +157,9 @@ impl Rate {
     #[must_use]
     pub fn time_to_fill(&self, remaining: u64) -> Duration {
         let lacking = u128::from(self.0.burst.saturating_sub(remaining));
+        if lacking > 0 && self.0.count == 0 {
+            return PERIOD_MAX; // it never fills
+        }
         let millis = (lacking * u128::from(self.0.period_ms)).div_ceil(self.0.count.max(1).into());
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(PERIOD_MAX)
     }
@@ -301,6 +304,12 @@ mod tests {
             assert_eq!(rate.to_string(), text);
             assert_eq!([text, also].map(|text| text.parse::<Rate>().unwrap()), [rate; 2]);
         }
+    }
+
+    #[test]
+    fn a_bucket_that_gains_nothing_takes_the_longest_time_to_fill() {
+        assert_eq!(Rate::per_second(0).burst(5).time_to_fill(0), PERIOD_MAX);
+        assert_eq!(Rate::per_second(0).time_to_fill(0), Duration::ZERO, "it lacks nothing");
     }
 
     #[test]
