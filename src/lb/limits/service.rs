@@ -116,7 +116,7 @@ impl LimitService {
         let work = move || match Builder::new_current_thread().enable_time().build() {
             Ok(runtime) => runtime.block_on(worker.run()),
             Err(error) => {
-                tracing::warn!(error = %OneLine(&error), "no runtime for a message handler; it is not called");
+                tracing::warn!(error = %OneLine(&error), "no runtime for the limits; they are not shared");
             }
         };
         service.job =
@@ -380,7 +380,7 @@ impl Worker {
         }
         match self.grant_loans(&message) {
             Some(answer) => message.answer(answer),
-            None => message.refuse("the message is not a bid of a node that shares the limits"),
+            None => message.refuse("the message is not a loan request of a node that shares the limits"),
         }
         self.state.progress.notify_waiters();
     }

@@ -50,7 +50,7 @@ async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches
     fleet[0].on_message("limits", |_, bytes| async { Ok(bytes) }).unwrap();
     assert_eq!(fleet[2].request(&owner, "limits", "mine", WAIT).await.unwrap(), "mine");
     let refusal = fleet[1].request(&owner, service::CHANNEL, "noise", WAIT).await.unwrap_err();
-    assert!(refusal.to_string().contains("not a bid"), "{refusal}");
+    assert!(refusal.to_string().contains("not a loan request"), "{refusal}");
     let refusal = fleet[1].request(&owner, keeper::message::CHANNEL, "noise", WAIT).await.unwrap_err();
     assert!(refusal.to_string().contains("not one for a keeper"), "{refusal}");
 
