@@ -162,7 +162,8 @@ impl Running {
         if is_current || is_near && is_routable(current.ip()) {
             return;
         }
-        if let Some(times) = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic()) {
+        let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
+        if let Some(times) = times {
             tracing::warn!(
                 %seen, %by, told = %current, times,
                 "peers see this node at another address than it advertises; is advertise-address missing?"

@@ -56,6 +56,8 @@ impl Peaks {
 
 impl Driver {
     pub(crate) fn report_metrics(&self) {
+        // Lock first, so that the later of two reports cannot carry older numbers.
+        let mut reported = lock(&self.reported);
         let levels = self.read(|protocol| Levels {
             records: protocol.state_types(),
             unspread_bytes: protocol.unspread_bytes(),
@@ -64,8 +66,6 @@ impl Driver {
         });
         let mut levels = levels.unwrap_or_default();
         levels.connections = self.run().and_then(|run| run.transport()).map_or(0, |net| net.connections());
-        // Lock first, so that the later of two reports cannot carry older numbers.
-        let mut reported = lock(&self.reported);
         let Reported { report, peaks } = &mut *reported;
         peaks.begin(clock::monotonic());
         for queue in self.queues() {

@@ -503,7 +503,8 @@ impl Shared {
         let by_peer = closed.by_peer;
         // If one peer refuses this node, all will: log that as one fault.
         let refused = (!by_peer).then(|| remote.ip().to_canonical());
-        if let Some(times) = lock(&self.refusals).note((name, refused), clock::monotonic()) {
+        let times = lock(&self.refusals).note((name, refused), clock::monotonic());
+        if let Some(times) = times {
             tracing::warn!(%remote, code, name, reason = closed.reason, by_peer, times, "connection refused");
         }
     }

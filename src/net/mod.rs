@@ -635,7 +635,8 @@ async fn expire(shared: Arc<Shared>) {
     loop {
         let now = clock::wall_now();
         let mut next = EXPIRY_CHECK;
-        for conn in lock(&shared.pool).all() {
+        let conns = lock(&shared.pool).all();
+        for conn in conns {
             let end = *lock(&conn.not_after);
             match end.duration_since(now) {
                 Ok(left) => next = next.min(left + Duration::from_millis(10)),
