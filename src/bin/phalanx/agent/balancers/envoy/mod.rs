@@ -84,22 +84,7 @@ struct Envoy {
 }
 
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
-    let pool = |name: &String| (name.clone(), PoolFile::new(name, &settings.endpoints));
-    let mut envoy = Envoy {
-        bridge,
-        pools: settings.pools.iter().map(pool).collect(),
-        settings,
-        is_steered: false,
-        is_stale: true,
-        gauges: ClusterGauges::default(),
-        read_at: None,
-        members_read: String::new(),
-        changed_at: clock::now(),
-        size: 0,
-        has_answered: false,
-        processes: EnvoyProcesses::default(),
-        shared: BTreeSet::new(),
-    };
+    let mut envoy = Envoy::new(bridge, settings);
     let fault = envoy.make_files().err().map(unwritable);
     envoy.bridge.log(fault);
     // Envoy is read before the first write. Otherwise a restart of the agent would lift the verdicts for a moment.
@@ -122,6 +107,25 @@ fn unwritable(error: impl Display) -> String {
 }
 
 impl Envoy {
+    fn new(bridge: Bridge, settings: EnvoySettings) -> Self {
+        let pool = |name: &String| (name.clone(), PoolFile::new(name, &settings.endpoints));
+        Self {
+            bridge,
+            pools: settings.pools.iter().map(pool).collect(),
+            settings,
+            is_steered: false,
+            is_stale: true,
+            gauges: ClusterGauges::default(),
+            read_at: None,
+            members_read: String::new(),
+            changed_at: clock::now(),
+            size: 0,
+            has_answered: false,
+            processes: EnvoyProcesses::default(),
+            shared: BTreeSet::new(),
+        }
+    }
+
     /// Creates the missing files, without which Envoy does not start.
     fn make_files(&mut self) -> io::Result<()> {
         if self.bridge.is_observing() {
@@ -169,7 +173,7 @@ impl Envoy {
             |address: &SocketAddr| self.has_answered && (!sees_sockets || self.shared.contains(address));
         let mut has_rendered = false;
         for file in self.pools.values_mut() {
-            let was_touched = file.file.is_touched();
+            let was_touched = file.file.take_touch();
             if was_touched || self.is_stale {
                 let was_loaded = file.pool.is_loaded();
                 let difference = file.write(&self.bridge.node, is_counted)?;
