@@ -171,10 +171,12 @@ impl Envoy {
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
         let is_counted =
             |address: &SocketAddr| self.has_answered && (!sees_sockets || self.shared.contains(address));
+        // It stays set if a write fails, so that the next poll tries again.
+        let was_stale = std::mem::replace(&mut self.is_stale, true);
         let mut has_rendered = false;
         for file in self.pools.values_mut() {
             let was_touched = file.file.take_touch();
-            if was_touched || self.is_stale {
+            if was_touched || was_stale {
                 let was_loaded = file.pool.is_loaded();
                 let difference = file.write(&self.bridge.node, is_counted)?;
                 has_rendered |= difference != file.difference || was_loaded != file.pool.is_loaded();
@@ -255,5 +257,53 @@ impl Envoy {
             file.lift_verdicts()?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use phalanx::{Cluster, Config, lb::Fleet};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::agent::{
+        Names,
+        balancers::{findings::Findings, node::LocalNode},
+    };
+
+    #[tokio::test]
+    async fn a_file_that_cannot_be_restored_is_tried_at_every_poll() {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = Cluster::new(Config::default()).unwrap();
+        let fleet = Fleet::attach(&cluster).unwrap();
+        let names = Names::new(&fleet);
+        let node = LocalNode {
+            cluster,
+            fleet,
+            findings: Findings::default(),
+            resolved: names.changes(),
+            names,
+            checks: Vec::new().into(),
+            shared_pools: Arc::default(),
+            inboxes: Arc::default(),
+            health_changes: Arc::default(),
+            ended: watch::channel(false).1,
+        };
+        let settings = EnvoySettings {
+            name: name(),
+            endpoints: dir.path().into(),
+            pools: vec!["web".into()],
+            admin: String::new(),
+        };
+        let mut envoy = Envoy::new(Bridge::new(&node, "envoy", None), settings);
+        envoy.make_files().unwrap();
+        envoy.follow(false).unwrap();
+        let path = dir.path().join(eds::file_name("web"));
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert!(envoy.follow(false).is_err());
+        assert!(envoy.follow(false).is_err(), "the fault lasts");
     }
 }
