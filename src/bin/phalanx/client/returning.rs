@@ -87,10 +87,27 @@ fn is_meant(row: &BackendRow, key: &str) -> bool {
 /// A roll has another rule: it looks only at the pools of a turn, and does not wait for a backend that is set aside.
 fn obstacle_at(at: &AtBalancer) -> Option<&str> {
     if at.silent {
-        Some("it does not answer")
-    } else if at.unused.iter().any(|unused| unused.cause == UnusedCause::Backup) {
-        None
-    } else {
-        at.why_unused().map(String::as_str)
+        return Some("it does not answer");
+    }
+    if at.unused.iter().any(|unused| unused.cause == UnusedCause::Backup) {
+        let pending = at.unused.iter().find(|it| it.cause == UnusedCause::Pending && !it.is_used_elsewhere);
+        return pending.map(|unused| unused.why.as_str());
+    }
+    at.why_unused().map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx::lb::external::Unused;
+
+    use super::*;
+
+    #[test]
+    fn a_backup_is_not_back_while_its_balancer_obeys_the_drain() {
+        let mut at = AtBalancer::default();
+        at.unused.push(Unused::new("web", UnusedCause::Backup, "it is a backup"));
+        assert_eq!(obstacle_at(&at), None);
+        at.unused.push(Unused::by_order());
+        assert_eq!(obstacle_at(&at), Some("an order keeps it out"));
     }
 }
