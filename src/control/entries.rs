@@ -220,9 +220,10 @@ pub(super) async fn remove(
     let is_held = listed.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
     if listed.is_none() && !is_held {
         let near = targets::near(name, fleet.backends().all().keys());
-        let doubt =
-            if fleet.is_current() { "" } else { " at this node, which is not in sync with its cluster" };
-        return Err(Refusal::Unknown { backend: format!("{name}{doubt}"), near, can_force: false });
+        if !fleet.is_current() {
+            return Err(Refusal::UnknownHere { backend: name.into(), near });
+        }
+        return Err(Refusal::Unknown { backend: name.into(), near, can_force: false });
     }
     let change = PoolChange { removed: vec![(name.into(), None)], ..PoolChange::default() };
     let floor::Passed { emptied, silent } = floor::check(service, &change, below_floor).await?;

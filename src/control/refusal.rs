@@ -22,6 +22,11 @@ pub(super) enum Refusal {
         near: Option<String>,
         can_force: bool,
     },
+    /// This node knows no backend of this name, but is not in sync with its cluster.
+    UnknownHere {
+        backend: String,
+        near: Option<String>,
+    },
     /// The name stands for different machines.
     Ambiguous {
         backend: String,
@@ -67,6 +72,10 @@ fn detailed(error: &str, details: Details<'_>) -> Value {
     json!(RefusalAnswer { ok: false, error, details: Some(details) })
 }
 
+fn suggestion(near: Option<&str>) -> String {
+    near.map(|near| format!("; did you mean {}?", shown::bare(near))).unwrap_or_default()
+}
+
 impl From<String> for Refusal {
     fn from(fault: String) -> Self {
         Self::Fault(fault)
@@ -105,10 +114,16 @@ impl Refusal {
             Self::Fault(fault) => failure(fault),
             Self::Mistake(mistake) => detailed(&mistake.fault, Details::Mistake { mistake }),
             Self::Unknown { backend, near, can_force } => {
-                let near_name = near.as_deref().map(shown::bare);
-                let meant = near_name.map(|near| format!("; did you mean {near}?")).unwrap_or_default();
+                let meant = suggestion(near.as_deref());
                 let force = if *can_force { " (--force accepts unknown names)" } else { "" };
                 let error = format!("no backend {}{meant}{force}", shown::bare(backend));
+                detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
+            }
+            Self::UnknownHere { backend, near } => {
+                let name = shown::bare(backend);
+                let meant = suggestion(near.as_deref());
+                let error =
+                    format!("no backend {name} at this node, which is not in sync with its cluster{meant}");
                 detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
             }
             Self::Ambiguous { backend, choices, can_force } => {
@@ -145,6 +160,13 @@ impl Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_out_of_sync_says_so_in_the_error_and_not_in_the_unknown_name() {
+        let answer = Refusal::UnknownHere { backend: "a".into(), near: None }.to_json();
+        assert_eq!(answer["unknown"], "a");
+        assert_eq!(answer["error"], "no backend a at this node, which is not in sync with its cluster");
+    }
 
     #[test]
     fn a_refusal_has_only_the_fields_of_its_kind() {
