@@ -1,6 +1,6 @@
 //! Handlers for control requests that edit the rules of rate limits, and read and reset the buckets of a key.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     Service,
@@ -11,6 +11,7 @@ use super::{
     refusal::Refusal,
 };
 use crate::{
+    Error,
     lb::{LimitRule, LimitUsage, Limits, Rate, typed_limits},
     util::shown,
 };
@@ -141,20 +142,27 @@ pub(super) async fn reset(
     let mut chosen = service.limit_rules()?.applying(&key);
     chosen.retain(|(name, rule)| !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name));
     let mut rules = Vec::new();
-    let mut fault = None;
+    let mut failed = Vec::new();
     for (name, rule) in chosen {
         match Limits::reset(service.cluster(), &rule.charge(&name, &key)).await {
             Ok(usage) => rules.push(of_usage(&name, &rule, Some(&usage))),
-            Err(error) => fault = Some(format!("the rule {} was not reset: {error}", shown::quoted(&name))),
+            Err(error) => failed.push((name, error)),
         }
     }
     if !rules.is_empty() {
         OrderLine::of_reset(&key, only).note_author(service.cluster(), who);
     }
-    if let Some(fault) = fault {
-        return Err(fault.into());
+    if !failed.is_empty() {
+        return Err(not_reset(&failed).into());
     }
     Ok(KeyUsage { key, rules, current: service.is_current() })
+}
+
+/// Names each rule that was not reset, with its error.
+fn not_reset(failed: &[(Arc<str>, Error)]) -> String {
+    let faults =
+        failed.iter().map(|(name, error)| format!("the rule {} was not reset: {error}", shown::quoted(name)));
+    faults.collect::<Vec<_>>().join("; ")
 }
 
 async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
@@ -200,5 +208,16 @@ fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {
         unlimited: rule.is_unlimited(),
         dry_run: rule.dry_run,
         debt: rule.debt,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_rule_that_was_not_reset_is_named() {
+        let fault = not_reset(&[("login".into(), Error::NotRunning), ("search".into(), Error::NotRunning)]);
+        assert!(fault.contains("login") && fault.contains("search"), "{fault}");
     }
 }
