@@ -15,7 +15,7 @@ use tokio::{sync::mpsc, time::interval};
 use crate::{
     client::{
         backends, balancers,
-        connection::{Agent, AnswerLine, GREETING_WITHIN, typed_items},
+        connection::{Agent, AnswerLine, GREETING_WITHIN, typed, typed_items},
         happening::happening,
         protocol::{
             BackendList, BackendRow, BalancerList, BalancerRow, EventList, InfoAnswer, LatencyList,
@@ -117,6 +117,8 @@ pub(super) struct TopSnapshot {
     #[serde(skip)]
     members: Vec<MemberPart>,
     pub(super) backends: Vec<BackendRow>,
+    #[serde(skip)]
+    has_unreadable_backends: bool,
     pub(super) balancers: Vec<BalancerRow>,
     events: Vec<Value>,
     latencies: Vec<LatencyRow>,
@@ -155,15 +157,28 @@ async fn keep_asking(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot,
 /// Fetches everything that `top` shows, with up to `records` records per type.
 pub(super) async fn poll(agent: &mut Agent, records: Option<usize>) -> Result<TopSnapshot, Failure> {
     // Older agents refuse these three requests, and programs without a fleet the first two.
-    let BackendList { backends, .. } =
-        agent.ask_for(&Request::Backends { backend: None }).await.unwrap_or_default();
+    let list = match agent.ask(&Request::Backends { backend: None }).await {
+        Ok((_, answer)) => typed::<BackendList>(answer),
+        Err(_) => Ok(BackendList::default()),
+    };
+    let has_unreadable_backends = list.is_err();
+    let BackendList { backends, .. } = list.unwrap_or_default();
     let BalancerList { balancers, .. } = agent.ask_for(&Request::Balancers {}).await.unwrap_or_default();
     let history = agent.ask_for::<EventList<Value>>(&Request::Events { limit: ROWS_MAX }).await;
     let events = history.map(|list| list.events).unwrap_or_default();
     let MemberList { members, summary, .. } = agent.ask_for::<MemberList>(&Request::Members {}).await?;
     let LatencyList { latencies, .. } = agent.ask_for(&Request::Latency {}).await?;
     let state = if let Some(limit) = records { Some(state(agent, limit).await?) } else { None };
-    Ok(TopSnapshot { summary, members, backends, balancers, events, latencies, state })
+    Ok(TopSnapshot {
+        summary,
+        members,
+        backends,
+        has_unreadable_backends,
+        balancers,
+        events,
+        latencies,
+        state,
+    })
 }
 
 /// Reads key presses. The thread blocks on standard input, so it ends only with the process.
@@ -202,6 +217,8 @@ struct Picture {
     summary: Summary,
     members: Vec<MemberPart>,
     backends: Vec<BackendRow>,
+    /// A newer agent has listed its backends in words that this command does not know.
+    has_unreadable_backends: bool,
     balancers: Vec<BalancerRow>,
     filter: String,
     /// Keys go to the filter.
@@ -225,6 +242,7 @@ impl Picture {
         self.members = answer.members;
         self.balancers = answer.balancers;
         self.backends = answer.backends;
+        self.has_unreadable_backends = answer.has_unreadable_backends;
         self.latencies = answer.latencies;
         if let Some(state) = answer.state {
             self.state = state;
@@ -303,6 +321,9 @@ impl Picture {
     }
 
     fn backends(&self, columns: usize, room: usize, colours: bool) -> Vec<String> {
+        if self.has_unreadable_backends {
+            return vec!["The agent's list of backends cannot be read; upgrade this command.".into()];
+        }
         if self.backends.is_empty() {
             return vec!["No backends yet.".into()];
         }
@@ -564,6 +585,13 @@ mod tests {
         assert!(lines.contains(&"  web-1    down   refused".into()), "{lines:#?}");
         assert_eq!(lines[1], "2 backends down: web-1, web-2");
         assert!(lines[5].starts_with("  lb-30  dead     12 s") && lines[6].contains("lb-9 "), "{lines:#?}");
+    }
+
+    #[test]
+    fn an_unreadable_list_of_backends_is_not_shown_as_empty() {
+        let picture = Picture { backends: Vec::new(), has_unreadable_backends: true, ..picture() };
+        let output = picture.lines(None, false).join("\n");
+        assert!(output.contains("upgrade this command") && !output.contains("No backends"), "{output}");
     }
 
     #[test]
