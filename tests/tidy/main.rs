@@ -7,6 +7,7 @@
 mod docs;
 #[path = "../support/skip.rs"]
 mod skip;
+mod statements;
 mod structure;
 mod surface;
 
@@ -45,10 +46,6 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("dev::fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
     ("dev::bench", &["proto", "net", "wire", "identity"]),
 ];
-
-/// The one place that replaces files, and the one that runs a shell.
-const FILES: &str = "src/util/files.rs";
-const SHELL: &str = "src/bin/phalanx/shell.rs";
 
 /// Where time enters: the library, and the agent, which deals with other programs.
 const CLOCKS: [&str; 2] = ["src/util/clock.rs", "src/bin/phalanx/agent/clock.rs"];
@@ -375,11 +372,6 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if of_the_library && !source.path.starts_with("src/bin/") {
         refuse(&source.code, "%error", "an error may have many lines: log OneLine(&error)");
     }
-    if of_the_library && source.path != FILES {
-        for word in ["fs::rename", "renameat", "hard_link", ".persist("] {
-            refuse(&source.product, word, "util::files replaces files, and keeps their rights");
-        }
-    }
     // These wait for no condition: the soak and the comparison pace their writes, and a benchmark plays a slow device.
     let pacing = [
         "tools/src/bin/soak/rounds.rs",
@@ -645,7 +637,6 @@ mod each_check_fires {
             "SystemTime::now()",
             "tracing::debug!(%error, x)",
             "thread::sleep(x)",
-            "fs::rename(a, b)",
             "unbounded_channel()",
             "todo!()",
             "unimplemented!()",

@@ -1,0 +1,122 @@
+//! Keeps the product's statements plain, and one way for each job.
+
+use super::{Source, line_of, none, sources};
+
+/// The one place that replaces files, and the one that runs a shell.
+const FILES: &str = "src/util/files.rs";
+const SHELL: &str = "src/bin/phalanx/shell.rs";
+const REPLACING: [&str; 5] = ["fs::rename", " rename,", "renameat", "hard_link", ".persist("];
+const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
+
+#[test]
+fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
+    let is_product =
+        |source: &&Source| !["src/dev/", "/testing/"].iter().any(|tools| source.path.contains(tools));
+    none(&sources().iter().filter(is_product).flat_map(faults).collect::<Vec<_>>());
+}
+
+fn faults(source: &Source) -> Vec<String> {
+    let code = &source.product;
+    let mut found = Vec::new();
+    for at in tuple_assignments(code) {
+        found.push((line_of(code, at), "assign each part in a statement of its own"));
+    }
+    if source.path != FILES {
+        for (at, _) in REPLACING.iter().flat_map(|word| code.match_indices(word)) {
+            found.push((line_of(code, at), "util::files replaces files, and keeps their rights"));
+        }
+    }
+    if source.path != SHELL {
+        for ((number, raw), code) in (1..).zip(source.raw.lines()).zip(code.lines()) {
+            if !code.trim().is_empty() && names_a_shell(raw) && source.product.contains("Command::new") {
+                found.push((number, "shell.rs runs commands, with a time limit and in a process group"));
+            }
+        }
+    }
+    found.into_iter().map(|(line, why)| format!("{}:{line}: {why}", source.path)).collect()
+}
+
+/// Whether a line has a string that is the name or the path of a shell, or the option that gives one its command.
+fn names_a_shell(line: &str) -> bool {
+    let mut strings = line.split('"').skip(1).step_by(2);
+    strings.any(|text| text == "-c" || SHELLS.contains(&text.rsplit('/').next().unwrap()))
+}
+
+/// The offsets of the tuples that are assigned to, other than in a swap.
+fn tuple_assignments(code: &str) -> Vec<usize> {
+    let mut found = Vec::new();
+    for (at, _) in code.match_indices('(') {
+        // After a word, it is a call or a pattern of `let`.
+        let before = code[..at].trim_end();
+        if !before.ends_with([';', '{', '}', '|', '(']) && !before.ends_with("=>") {
+            continue;
+        }
+        let (places, rest) = parts(&code[at..]);
+        let Some(value) = rest.trim_start().strip_prefix('=') else { continue };
+        let is_arm_of_select = value.lines().next().is_some_and(|line| line.contains(" => "));
+        let is_assignment = !value.starts_with(['=', '>']) && !is_arm_of_select;
+        if is_assignment && places.len() > 1 && !is_swap(places, value.trim_start()) {
+            found.push(at);
+        }
+    }
+    found
+}
+
+fn is_swap(mut places: Vec<&str>, value: &str) -> bool {
+    if !value.starts_with('(') {
+        return false;
+    }
+    let (mut values, _) = parts(value);
+    places.sort_unstable();
+    values.sort_unstable();
+    places == values
+}
+
+/// The parts of the tuple at the start of a text, and the text after it.
+fn parts(text: &str) -> (Vec<&str>, &str) {
+    let mut parts = Vec::new();
+    let mut depth = 0;
+    let mut start = 1;
+    for (at, c) in text.char_indices() {
+        match c {
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth -= 1,
+            _ => {}
+        }
+        if depth == 0 || (depth, c) == (1, ',') {
+            parts.push(text[start..at].trim());
+            start = at + 1;
+        }
+        if depth == 0 {
+            break;
+        }
+    }
+    parts.retain(|part| !part.is_empty());
+    (parts, &text[start..])
+}
+
+#[test]
+fn each_habit_is_found_and_nothing_else() {
+    let count = |path, raw: &str| faults(&Source::new(path, &format!("fn f() {{ {raw} }}"))).len();
+    for raw in [
+        "(self.a, self.b) = (1, f(2, 3));",
+        "(a, b) = Default::default();",
+        "note(|it| (it.a, it.b) = (1, 2));",
+        "match x { _ => (a, b) = (1, 2), }",
+        "std::fs::rename(a, b);",
+        r#"Command::new("/bin/bash").arg(line);"#,
+        r#"Command::new(program).args(["-c", line]);"#,
+    ] {
+        assert_eq!(count("src/net/x.rs", raw), 1, "{raw}");
+    }
+    for raw in [
+        "(self.a, self.b) = (self.b, self.a);",
+        "let (a, b) = f(); if let (1, b) = (a, b) {}",
+        "match x { (a, b) => {} } (a, b) == c",
+        "select! { (a, b) = next() => {} }",
+        r#"files::rename(a, b); Command::new("getent");"#,
+    ] {
+        assert_eq!(count("src/net/x.rs", raw), 0, "{raw}");
+    }
+    assert_eq!(count(FILES, "fs::rename(a, b);") + count(SHELL, r#"Command::new("sh");"#), 0);
+}
