@@ -11,9 +11,9 @@ use minijinja::{
 };
 
 use super::{
-    item::{Item, RowTable, SAMPLE, TemplateRow},
+    item::{BackendItem, RowTable, SAMPLE, TemplateRow},
     marks::plain,
-    pools::BackendList,
+    pools::PoolBackends,
 };
 use crate::agent::sync::lock;
 
@@ -21,7 +21,7 @@ use crate::agent::sync::lock;
 pub(super) struct TemplateBackends {
     pub(super) table: Arc<RowTable>,
     /// Only those with an address, since a server line without one would be invalid.
-    list: Arc<BackendList>,
+    list: Arc<PoolBackends>,
     by_name: BTreeMap<String, Value>,
     asked: Mutex<Asked>,
 }
@@ -41,14 +41,14 @@ impl TemplateBackends {
         let mut by_name = BTreeMap::new();
         let mut start = 0;
         for own in table.rows[..known].chunk_by(|a, b| a.name == b.name && a.other_pools.contains(&b.pool)) {
-            let item = Value::from_object(Item::new(&table, start..start + own.len()));
+            let item = Value::from_object(BackendItem::new(&table, start..start + own.len()));
             start += own.len();
             if own[0].address.is_some() {
                 addressed.push(item.clone());
             }
             by_name.entry(own[0].name.clone()).or_insert(item);
         }
-        Self { table, list: Arc::new(BackendList::new(addressed)), by_name, asked: Mutex::default() }
+        Self { table, list: Arc::new(PoolBackends::new(addressed)), by_name, asked: Mutex::default() }
     }
 
     /// The list within `backends`, or any other value as it is.
@@ -62,7 +62,7 @@ impl TemplateBackends {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.by_name.get(name).and_then(Item::of).is_some_and(Item::has_address)
+        self.by_name.get(name).and_then(BackendItem::of).is_some_and(BackendItem::has_address)
     }
 
     /// Takes note of a name, or a list of names, that the rendering compares pools with.
@@ -89,7 +89,7 @@ impl TemplateBackends {
             return item.clone();
         }
         lock(&self.asked).names.insert(name.into());
-        Value::from_object(Item::new(&self.table, self.rows()..self.table.rows.len()))
+        Value::from_object(BackendItem::new(&self.table, self.rows()..self.table.rows.len()))
     }
 }
 

@@ -8,7 +8,7 @@ use std::{io, time::Duration};
 use minijinja::{Error, ErrorKind, State, Value, value::ValueKind};
 use tokio::time::Instant;
 
-use super::item::Item;
+use super::item::BackendItem;
 use crate::agent::clock;
 
 const TIME_MAX: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ fn charge_at(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), E
         return Err(exhausted(format!("a value has more than {DEPTH_MAX} levels")));
     }
     charge_bytes(state, value.as_str().map_or(0, str::len))?;
-    if value.as_object().is_none() || Item::of(value).is_some() {
+    if value.as_object().is_none() || BackendItem::of(value).is_some() {
         return Ok(());
     }
     for part in value.try_iter().into_iter().flatten() {

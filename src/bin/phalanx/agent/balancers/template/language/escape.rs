@@ -9,7 +9,7 @@ use minijinja::{
 
 use super::{
     budget,
-    item::Item,
+    item::BackendItem,
     marks::{self, marked, plain},
 };
 
@@ -54,7 +54,7 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
         ValueKind::Seq | ValueKind::Iterable => {
             value.try_iter()?.map(|item| without_marks(state, &item)).collect()
         }
-        ValueKind::Map if Item::of(value).is_none() => {
+        ValueKind::Map if BackendItem::of(value).is_none() => {
             let pair =
                 |key: Value| Ok((without_marks(state, &key)?, without_marks(state, &value.get_item(&key)?)?));
             Ok(Value::from_pairs(value.try_iter()?.map(pair).collect::<Result<Vec<_>, Error>>()?))

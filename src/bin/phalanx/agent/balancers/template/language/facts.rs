@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{
     loops::{ForTag, Loops, PoolTest, literal_pools},
     pools::KEEP_BACKENDS,
-    tokens::{self, Tag, Token},
+    tokens::{self, Tag, TagToken},
 };
 
 /// The facts that a template's text gives.
@@ -50,17 +50,19 @@ impl TemplateFacts {
         Some(pools?.into_iter().flatten().cloned().collect())
     }
 
-    fn read(&mut self, run: &[Token<'_>], head: Option<&ForTag<'_, '_>>) {
+    fn read(&mut self, run: &[TagToken<'_>], head: Option<&ForTag<'_, '_>>) {
         let tests = tokens::clauses(run).into_iter().filter_map(|(clause, _)| PoolTest::of(clause));
         self.compared_pools.extend(tests.filter_map(|test| test.literal_pools()).flatten());
         for at in 0..run.len() {
             match &run[at..] {
-                [Token::Word("revision"), ..] => self.reads_revision = true,
-                [Token::Word("backends"), key @ Token::Group('[', inner), ..] if !is_position(inner) => {
+                [TagToken::Word("revision"), ..] => self.reads_revision = true,
+                [TagToken::Word("backends"), key @ TagToken::Group('[', inner), ..]
+                    if !is_position(inner) =>
+                {
                     self.looks_up = true;
                     self.named.extend(key.field().map(Into::into));
                 }
-                [Token::Word("backends"), filters @ ..] => {
+                [TagToken::Word("backends"), filters @ ..] => {
                     let head = head.filter(|head| head.list.as_ptr() == run[at..].as_ptr());
                     self.lists.push(limit_of(filters, head));
                 }
@@ -71,31 +73,33 @@ impl TemplateFacts {
 }
 
 /// Whether a subscript is a number or a slice, and not a name.
-fn is_position(key: &[Token<'_>]) -> bool {
+fn is_position(key: &[TagToken<'_>]) -> bool {
     let is_number = |word: &str| word.starts_with(|c: char| c.is_ascii_digit());
-    key.contains(&Token::Sign(":"))
-        || matches!(key, [Token::Word(word)] | [Token::Sign("-"), Token::Word(word)] if is_number(word))
+    key.contains(&TagToken::Sign(":"))
+        || matches!(key, [TagToken::Word(word)] | [TagToken::Sign("-"), TagToken::Word(word)] if is_number(word))
 }
 
 /// The pools that `backends` is limited to by the filters after it, and by the condition of the loop that goes over it.
-fn limit_of(mut filters: &[Token<'_>], head: Option<&ForTag<'_, '_>>) -> Option<BTreeSet<String>> {
+fn limit_of(mut filters: &[TagToken<'_>], head: Option<&ForTag<'_, '_>>) -> Option<BTreeSet<String>> {
     let mut limits = Vec::new();
-    while let [Token::Filter(name), rest @ ..] = filters
+    while let [TagToken::Filter(name), rest @ ..] = filters
         && KEEP_BACKENDS.contains(name)
     {
         limits.extend(selected_pools(filters));
-        filters = if let [Token::Group('(', _), rest @ ..] = rest { rest } else { rest };
+        filters = if let [TagToken::Group('(', _), rest @ ..] = rest { rest } else { rest };
     }
-    if let [Token::Word("if"), ..] = filters {
+    if let [TagToken::Word("if"), ..] = filters {
         limits.extend(head.and_then(ForTag::possible_pools));
     }
     (!limits.is_empty()).then(|| limits.into_iter().flatten().collect())
 }
 
 /// The pools that a `selectattr` at the start of these tokens names.
-fn selected_pools(tokens: &[Token<'_>]) -> Option<BTreeSet<String>> {
-    let [Token::Filter("selectattr"), Token::Group('(', arguments), ..] = tokens else { return None };
-    let [field, Token::Sign(","), test, Token::Sign(","), pools @ ..] = &arguments[..] else { return None };
+fn selected_pools(tokens: &[TagToken<'_>]) -> Option<BTreeSet<String>> {
+    let [TagToken::Filter("selectattr"), TagToken::Group('(', arguments), ..] = tokens else { return None };
+    let [field, TagToken::Sign(","), test, TagToken::Sign(","), pools @ ..] = &arguments[..] else {
+        return None;
+    };
     match (field.literal()?, test.literal()?) {
         ("pool", "==" | "eq" | "equalto") | ("pools", "contains") => literal_pools(pools, false),
         ("pool", "in") => literal_pools(pools, true),

@@ -11,7 +11,7 @@ use minijinja::{
 use super::{
     backends::TemplateBackends,
     budget, compare, escape,
-    item::{Item, SAMPLE},
+    item::{BackendItem, SAMPLE},
     marks::plain,
     pools,
 };
@@ -67,7 +67,7 @@ pub(super) fn environment() -> Environment<'static> {
     environment.add_filter("__charged", charged);
     environment.add_filter("__filter", filter);
     environment.add_filter("__in_pool", in_pool);
-    environment.add_filter("__once", |part: &Value| Item::of(part).is_none_or(Item::take_once));
+    environment.add_filter("__once", |part: &Value| BackendItem::of(part).is_none_or(BackendItem::take_once));
     environment.add_filter("__percent", percent);
     environment.add_filter("__slice_of", escape::slice_of);
     environment.add_filter("__timed", timed);

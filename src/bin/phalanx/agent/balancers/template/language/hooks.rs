@@ -7,7 +7,7 @@ use std::{fmt::Write as _, ops::Range};
 
 use super::{
     loops::{ForTag, Loops},
-    tokens::{self, Comparison, Tag, Token},
+    tokens::{self, Compared, Tag, TagToken},
 };
 
 /// Joins the tags and the texts between them.
@@ -58,23 +58,23 @@ impl Source {
     }
 
     /// Only assignments can build a value step by step, so each is charged for all that the value holds.
-    fn set_tag(&mut self, tokens: &[Token<'_>]) -> &mut Self {
-        let Some(at) = tokens.iter().position(|token| *token == Token::Sign("=")) else {
+    fn set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
+        let Some(at) = tokens.iter().position(|token| *token == TagToken::Sign("=")) else {
             return self.put("set ").expression(tokens);
         };
         let target = &tokens[..at];
         self.put("set ").operand(target).put(" = (").expression(&tokens[at + 1..]).put(")|__charged");
-        if tokens::runs(target).into_iter().flatten().any(|token| matches!(token, Token::Field(_))) {
+        if tokens::runs(target).into_iter().flatten().any(|token| matches!(token, TagToken::Field(_))) {
             // A namespace may hold itself now, which would overflow the stack later.
             self.put(" %}{% set __ = [").operand(target).put("]|__charged");
         }
         self
     }
 
-    fn expression(&mut self, tokens: &[Token<'_>]) -> &mut Self {
+    fn expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         for (clause, end) in tokens::clauses(tokens) {
-            match Comparison::of(clause) {
-                Some(Comparison { left, operator, right }) => self
+            match Compared::of(clause) {
+                Some(Compared { left, operator, right }) => self
                     .put("(")
                     .operand(left)
                     .put(")|__compare('")
@@ -90,7 +90,7 @@ impl Source {
     }
 
     /// Writes tokens that have no comparison outside their brackets.
-    fn operand(&mut self, mut tokens: &[Token<'_>]) -> &mut Self {
+    fn operand(&mut self, mut tokens: &[TagToken<'_>]) -> &mut Self {
         while !tokens.is_empty() {
             tokens = self.first_of(tokens);
             self.put(" ");
@@ -99,21 +99,23 @@ impl Source {
     }
 
     /// Writes the first token and those that belong to it. Returns the rest.
-    fn first_of<'t, 'a>(&mut self, tokens: &'t [Token<'a>]) -> &'t [Token<'a>] {
+    fn first_of<'t, 'a>(&mut self, tokens: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
         match tokens {
-            [whole @ (Token::Word(_) | Token::Text(_)), slice @ Token::Group('[', bounds), rest @ ..]
-                if bounds.contains(&Token::Sign(":")) =>
-            {
+            [
+                whole @ (TagToken::Word(_) | TagToken::Text(_)),
+                slice @ TagToken::Group('[', bounds),
+                rest @ ..,
+            ] if bounds.contains(&TagToken::Sign(":")) => {
                 self.put("(").token(whole).token(slice).put("|__slice_of(").token(whole).put("))");
                 rest
             }
-            [format @ Token::Text(_), Token::Sign("%"), rest @ ..] => {
+            [format @ TagToken::Text(_), TagToken::Sign("%"), rest @ ..] => {
                 let len =
-                    (1..rest.len()).find(|at| matches!(rest[*at], Token::Sign(_))).unwrap_or(rest.len());
+                    (1..rest.len()).find(|at| matches!(rest[*at], TagToken::Sign(_))).unwrap_or(rest.len());
                 self.token(format).put("|__percent(").operand(&rest[..len]).put(")");
                 &rest[len..]
             }
-            [Token::Filter(name), Token::Group('(', arguments), rest @ ..] => {
+            [TagToken::Filter(name), TagToken::Group('(', arguments), rest @ ..] => {
                 self.put("|__filter('").put(name).put("', ").expression(arguments).put(")");
                 rest
             }
@@ -125,13 +127,13 @@ impl Source {
         }
     }
 
-    fn token(&mut self, token: &Token<'_>) -> &mut Self {
+    fn token(&mut self, token: &TagToken<'_>) -> &mut Self {
         match token {
-            Token::Word(text) | Token::Sign(text) => self.put(text),
-            Token::Text(quoted) => self.put("(").put(quoted).put("|safe)"),
-            Token::Field(name) => self.put(".").put(name),
-            Token::Filter(name) => self.put("|__filter('").put(name).put("')"),
-            Token::Group(bracket, inner) => {
+            TagToken::Word(text) | TagToken::Sign(text) => self.put(text),
+            TagToken::Text(quoted) => self.put("(").put(quoted).put("|safe)"),
+            TagToken::Field(name) => self.put(".").put(name),
+            TagToken::Filter(name) => self.put("|__filter('").put(name).put("')"),
+            TagToken::Group(bracket, inner) => {
                 let _ = write!(self.0, "{bracket} ");
                 self.expression(inner).put(tokens::closing(*bracket))
             }

@@ -97,7 +97,7 @@ pub(super) type SplitMark = Arc<AtomicBool>;
 
 /// A backend in some of its pools.
 #[derive(Clone, Debug)]
-pub(super) struct Item {
+pub(super) struct BackendItem {
     table: Arc<RowTable>,
     /// The backend's first row, which identifies it.
     backend: usize,
@@ -108,7 +108,7 @@ pub(super) struct Item {
     is_taken: Option<SplitMark>,
 }
 
-impl Item {
+impl BackendItem {
     pub(super) fn new(table: &Arc<RowTable>, rows: Range<usize>) -> Self {
         Self {
             table: Arc::clone(table),
@@ -177,7 +177,7 @@ impl Item {
     }
 }
 
-impl Object for Item {
+impl Object for BackendItem {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         self.get_value_by_str(key.as_str()?)
     }
@@ -224,11 +224,11 @@ impl Object for Item {
 }
 
 #[derive(Debug)]
-struct LabelsOf(Arc<Item>);
+struct LabelsOf(Arc<BackendItem>);
 
 impl Object for LabelsOf {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        let label = self.0.first().labels.get(&*plain(key.as_str()?));
+        let label = self.0.first().labels.get(&plain(key.as_str()?));
         if label.is_none() {
             *lock(&self.0.table.missed) = Some((self.0.backend, key.clone()));
         }

@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::tokens::{self, CHAIN_MAX, Comparison, NESTING_MAX, Tag, Token};
+use super::tokens::{self, CHAIN_MAX, Compared, NESTING_MAX, Tag, TagToken};
 
 /// The most rounds in search of macros that call others. Deeper calls exceed the limit of recursion.
 const CALLS_MAX: usize = 32;
 
 /// A `for` tag, in its parts.
 pub(super) struct ForTag<'t, 'a> {
-    pub(super) target: &'t [Token<'a>],
-    pub(super) list: &'t [Token<'a>],
+    pub(super) target: &'t [TagToken<'a>],
+    pub(super) list: &'t [TagToken<'a>],
     /// Empty if it has no `if`.
-    pub(super) condition: &'t [Token<'a>],
+    pub(super) condition: &'t [TagToken<'a>],
     pub(super) is_recursive: bool,
     /// The body reads the `pool` of the loop's variable.
     pub(super) shows_pool: bool,
@@ -35,9 +35,9 @@ pub(super) fn loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String
 }
 
 impl<'t, 'a> ForTag<'t, 'a> {
-    fn of(tokens: &'t [Token<'a>]) -> Option<Self> {
+    fn of(tokens: &'t [TagToken<'a>]) -> Option<Self> {
         let (target, rest) = split_at_word(tokens, "in")?;
-        let recursive = rest.strip_suffix(&[Token::Word("recursive")]);
+        let recursive = rest.strip_suffix(&[TagToken::Word("recursive")]);
         let rest = recursive.unwrap_or(rest);
         let (list, condition) = split_at_word(rest, "if").unwrap_or((rest, &[]));
         (!list.is_empty()).then_some(Self {
@@ -50,7 +50,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
     }
 
     pub(super) fn variable(&self) -> Option<&'a str> {
-        if let [Token::Word(name)] = self.target { Some(name) } else { None }
+        if let [TagToken::Word(name)] = self.target { Some(name) } else { None }
     }
 
     /// Whether the condition reads the `pool` of the loop's variable.
@@ -60,13 +60,13 @@ impl<'t, 'a> ForTag<'t, 'a> {
     }
 
     /// The one pool that the condition demands, if it is a string or a variable's field, known before the loop begins.
-    pub(super) fn required_pool(&self) -> Option<&'t [Token<'a>]> {
+    pub(super) fn required_pool(&self) -> Option<&'t [TagToken<'a>]> {
         let item = self.variable()?;
         let field = if self.selects_by_pool() { "pool" } else { "pools" };
-        let is_known = |pool: &[Token<'_>]| match pool {
-            [Token::Text(_)] => true,
-            [Token::Word(name), fields @ ..] => {
-                *name != item && fields.iter().all(|it| matches!(it, Token::Field(_)))
+        let is_known = |pool: &[TagToken<'_>]| match pool {
+            [TagToken::Text(_)] => true,
+            [TagToken::Word(name), fields @ ..] => {
+                *name != item && fields.iter().all(|it| matches!(it, TagToken::Field(_)))
             }
             _ => false,
         };
@@ -85,16 +85,16 @@ impl<'t, 'a> ForTag<'t, 'a> {
 
 /// A test of a backend's pool: `b.pool == x`, `b.pool in xs` or `x in b.pools`.
 pub(super) struct PoolTest<'t, 'a> {
-    backend: &'t [Token<'a>],
+    backend: &'t [TagToken<'a>],
     field: &'a str,
-    pools: &'t [Token<'a>],
+    pools: &'t [TagToken<'a>],
     /// `pools` is a list, and not one name.
     is_list: bool,
 }
 
 impl<'t, 'a> PoolTest<'t, 'a> {
-    pub(super) fn of(clause: &'t [Token<'a>]) -> Option<Self> {
-        let Comparison { left, operator, right } = Comparison::of(clause)?;
+    pub(super) fn of(clause: &'t [TagToken<'a>]) -> Option<Self> {
+        let Compared { left, operator, right } = Compared::of(clause)?;
         match operator {
             "==" => Self::with(left, "pool", right, false).or_else(|| Self::with(right, "pool", left, false)),
             "in" => Self::with(left, "pool", right, true).or_else(|| Self::with(right, "pools", left, false)),
@@ -102,13 +102,18 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         }
     }
 
-    fn with(side: &'t [Token<'a>], field: &'a str, pools: &'t [Token<'a>], is_list: bool) -> Option<Self> {
+    fn with(
+        side: &'t [TagToken<'a>],
+        field: &'a str,
+        pools: &'t [TagToken<'a>],
+        is_list: bool,
+    ) -> Option<Self> {
         let (last, backend) = side.split_last()?;
         (last.field() == Some(field)).then_some(Self { backend, field, pools, is_list })
     }
 
     fn is_about(&self, item: &str) -> bool {
-        matches!(self.backend, [Token::Word(name)] if *name == item)
+        matches!(self.backend, [TagToken::Word(name)] if *name == item)
     }
 
     pub(super) fn literal_pools(&self) -> Option<BTreeSet<String>> {
@@ -117,30 +122,31 @@ impl<'t, 'a> PoolTest<'t, 'a> {
 }
 
 /// The names in a string or in a list of strings; `None` for any other expression.
-pub(super) fn literal_pools(pools: &[Token<'_>], is_list: bool) -> Option<BTreeSet<String>> {
+pub(super) fn literal_pools(pools: &[TagToken<'_>], is_list: bool) -> Option<BTreeSet<String>> {
     let names = match pools {
-        [Token::Group('[' | '(', names)] if is_list => names,
+        [TagToken::Group('[' | '(', names)] if is_list => names,
         [_] if !is_list => pools,
         _ => return None,
     };
     names
         .iter()
-        .filter(|token| **token != Token::Sign(","))
+        .filter(|token| **token != TagToken::Sign(","))
         .map(|name| name.literal().map(Into::into))
         .collect()
 }
 
-fn possible_pools(condition: &[Token<'_>], item: &str) -> Option<BTreeSet<String>> {
+fn possible_pools(condition: &[TagToken<'_>], item: &str) -> Option<BTreeSet<String>> {
     let condition = unwrapped(condition);
-    if condition.contains(&Token::Word("if")) {
+    if condition.contains(&TagToken::Word("if")) {
         return None;
     }
     let mut pools = BTreeSet::new();
-    for alternative in condition.split(|token| *token == Token::Word("or")) {
-        let limits = alternative.split(|token| *token == Token::Word("and")).filter_map(|part| match part {
-            [Token::Group('(', _)] => possible_pools(part, item),
-            _ => PoolTest::of(part).filter(|test| test.is_about(item) && is_plain(part))?.literal_pools(),
-        });
+    for alternative in condition.split(|token| *token == TagToken::Word("or")) {
+        let limits =
+            alternative.split(|token| *token == TagToken::Word("and")).filter_map(|part| match part {
+                [TagToken::Group('(', _)] => possible_pools(part, item),
+                _ => PoolTest::of(part).filter(|test| test.is_about(item) && is_plain(part))?.literal_pools(),
+            });
         let limits: Vec<_> = limits.collect();
         if limits.is_empty() {
             return None;
@@ -151,15 +157,15 @@ fn possible_pools(condition: &[Token<'_>], item: &str) -> Option<BTreeSet<String
 }
 
 /// The clauses that must all hold for a condition to hold.
-fn conjuncts<'t, 'a>(condition: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
+fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     let condition = unwrapped(condition);
-    if condition.iter().any(|token| matches!(token, Token::Word("or" | "if"))) {
+    if condition.iter().any(|token| matches!(token, TagToken::Word("or" | "if"))) {
         return Vec::new();
     }
     let mut found = Vec::new();
-    for part in condition.split(|token| *token == Token::Word("and")) {
+    for part in condition.split(|token| *token == TagToken::Word("and")) {
         match part {
-            [Token::Group('(', _)] => found.extend(conjuncts(part)),
+            [TagToken::Group('(', _)] => found.extend(conjuncts(part)),
             _ if is_plain(part) => found.push(part),
             _ => {}
         }
@@ -167,36 +173,38 @@ fn conjuncts<'t, 'a>(condition: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
     found
 }
 
-fn is_plain(part: &[Token<'_>]) -> bool {
+fn is_plain(part: &[TagToken<'_>]) -> bool {
     tokens::clauses(part).len() == 1
 }
 
 /// A condition without outer parentheses, and without the `not not` that makes it a truth value.
-fn unwrapped<'t, 'a>(condition: &'t [Token<'a>]) -> &'t [Token<'a>] {
+fn unwrapped<'t, 'a>(condition: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
     match condition {
-        [Token::Group('(', inner)] | [Token::Word("not"), Token::Word("not"), Token::Group('(', inner)] => {
-            unwrapped(inner)
-        }
+        [TagToken::Group('(', inner)]
+        | [TagToken::Word("not"), TagToken::Word("not"), TagToken::Group('(', inner)] => unwrapped(inner),
         _ => condition,
     }
 }
 
-fn split_at_word<'t, 'a>(tokens: &'t [Token<'a>], word: &str) -> Option<(&'t [Token<'a>], &'t [Token<'a>])> {
-    let at = tokens.iter().position(|token| matches!(token, Token::Word(other) if *other == word))?;
+fn split_at_word<'t, 'a>(
+    tokens: &'t [TagToken<'a>],
+    word: &str,
+) -> Option<(&'t [TagToken<'a>], &'t [TagToken<'a>])> {
+    let at = tokens.iter().position(|token| matches!(token, TagToken::Word(other) if *other == word))?;
     Some((&tokens[..at], &tokens[at + 1..]))
 }
 
-fn reads_pool_of(run: &[Token<'_>], item: &str) -> bool {
+fn reads_pool_of(run: &[TagToken<'_>], item: &str) -> bool {
     run.windows(2).any(
-        |pair| matches!(pair, [Token::Word(name), field] if *name == item && field.field() == Some("pool")),
+        |pair| matches!(pair, [TagToken::Word(name), field] if *name == item && field.field() == Some("pool")),
     )
 }
 
 /// Whether a body reads the `pool` of `item`, or hands `item` on and reads that of something.
 fn shows_pool(body: &[Tag<'_>], item: &str, macros: &BTreeSet<&str>) -> bool {
-    let is_handed_on = |run: &[Token<'_>]| {
-        let is_item = |at: &usize| matches!(run[*at], Token::Word(name) if name == item);
-        (0..run.len()).filter(is_item).any(|at| matches!(run.get(at + 1), None | Some(Token::Sign(","))))
+    let is_handed_on = |run: &[TagToken<'_>]| {
+        let is_item = |at: &usize| matches!(run[*at], TagToken::Word(name) if name == item);
+        (0..run.len()).filter(is_item).any(|at| matches!(run.get(at + 1), None | Some(TagToken::Sign(","))))
     };
     let runs = || body.iter().flat_map(Tag::runs);
     runs().any(|run| reads_pool_of(run, item)) || runs().any(is_handed_on) && reads_any_pool(body, macros)
@@ -206,7 +214,7 @@ fn shows_pool(body: &[Tag<'_>], item: &str, macros: &BTreeSet<&str>) -> bool {
 fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
     let mut tokens = body.iter().flat_map(Tag::runs).flatten();
     tokens.any(|token| {
-        token.field() == Some("pool") || matches!(token, Token::Word(name) if macros.contains(name))
+        token.field() == Some("pool") || matches!(token, TagToken::Word(name) if macros.contains(name))
     })
 }
 
@@ -215,7 +223,7 @@ fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
     for _ in 0..CALLS_MAX {
         let known = macros.len();
         for block in blocks {
-            if let [Token::Word("macro"), Token::Word(name), ..] = block.head.tokens[..]
+            if let [TagToken::Word("macro"), TagToken::Word(name), ..] = block.head.tokens[..]
                 && reads_any_pool(block.body, &macros)
             {
                 macros.insert(name);

@@ -12,7 +12,7 @@ use minijinja::{
 use super::{
     filters::METHODS,
     item::{FIELDS, unknown_field},
-    tokens::{Tag, Token},
+    tokens::{Tag, TagToken},
 };
 
 const VARIABLES: [&str; 4] = ["node", "revision", "zone", "backends"];
@@ -53,7 +53,7 @@ impl<'a> OwnWords<'a> {
         for tag in tags {
             if let Some("set" | "macro") = tag.keyword() {
                 let target =
-                    tag.tokens[1..].split(|token| *token == Token::Sign("=")).next().unwrap_or_default();
+                    tag.tokens[1..].split(|token| *token == TagToken::Sign("=")).next().unwrap_or_default();
                 words.names.extend(target.iter().filter_map(word_of));
             }
             for run in tag.runs() {
@@ -65,8 +65,8 @@ impl<'a> OwnWords<'a> {
         words
     }
 
-    fn read(&mut self, token: &Token<'a>, rest: &[Token<'a>]) {
-        use Token::{Filter, Group, Sign, Word};
+    fn read(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
+        use TagToken::{Filter, Group, Sign, Word};
 
         let Some(word) = word_of(token).or(token.field()).or(token.literal()) else { return };
         match rest {
@@ -81,7 +81,7 @@ impl<'a> OwnWords<'a> {
             }
             _ => {}
         }
-        let is_whole = !matches!(rest.first(), Some(Token::Field(_) | Group('[', _)));
+        let is_whole = !matches!(rest.first(), Some(TagToken::Field(_) | Group('[', _)));
         self.has_any_key |= word == "dict" || word == "labels" && is_whole;
     }
 
@@ -103,11 +103,11 @@ impl<'a> OwnWords<'a> {
     /// The mistake in the first of `rest`, given the tokens before it.
     fn fault(
         &self,
-        before: &[Token<'_>],
-        rest: &[Token<'_>],
+        before: &[TagToken<'_>],
+        rest: &[TagToken<'_>],
         environment: &Environment<'_>,
     ) -> Option<String> {
-        use Token::{Field, Filter, Group, Word};
+        use TagToken::{Field, Filter, Group, Word};
 
         match (before, rest) {
             (_, [Word(name), ..]) if name.starts_with("__") => {
@@ -135,7 +135,7 @@ impl<'a> OwnWords<'a> {
             (_, [Filter("selectattr" | "rejectattr" | "groupby"), Group('(', path), ..]) => {
                 self.field_fault(path.first()?.literal()?.split('.').next()?)
             }
-            ([.., Word("attribute"), Token::Sign("=")], [path, ..]) => {
+            ([.., Word("attribute"), TagToken::Sign("=")], [path, ..]) => {
                 self.field_fault(path.literal()?.split(['.', ',']).next()?.trim())
             }
             _ => None,
@@ -157,7 +157,9 @@ impl<'a> OwnWords<'a> {
         let mut loop_names = Vec::new();
         for tag in tags {
             match tag.keyword() {
-                Some("for") => loop_names.push(tag.tokens.split(|token| *token == Token::Word("in")).next()),
+                Some("for") => {
+                    loop_names.push(tag.tokens.split(|token| *token == TagToken::Word("in")).next())
+                }
                 Some("endfor") => _ = loop_names.pop(),
                 _ => {}
             }
@@ -177,8 +179,8 @@ impl<'a> OwnWords<'a> {
     }
 }
 
-fn word_of<'a>(token: &Token<'a>) -> Option<&'a str> {
-    if let Token::Word(word) = token { Some(word) } else { None }
+fn word_of<'a>(token: &TagToken<'a>) -> Option<&'a str> {
+    if let TagToken::Word(word) = token { Some(word) } else { None }
 }
 
 fn is_index(name: &str) -> bool {

@@ -13,7 +13,7 @@ use minijinja::{
     value::{Enumerator, Kwargs, Object, ObjectRepr, from_args},
 };
 
-use super::item::{Item, SplitMark};
+use super::item::{BackendItem, SplitMark};
 
 /// The filters that return some of the backends that they are given.
 pub(super) const KEEP_BACKENDS: [&str; 8] =
@@ -21,14 +21,14 @@ pub(super) const KEEP_BACKENDS: [&str; 8] =
 
 /// A list of backends.
 #[derive(Debug)]
-pub(super) struct BackendList {
+pub(super) struct PoolBackends {
     whole: Vec<Value>,
     parts: Vec<Value>,
     /// Keeps a loop for each pool linear.
     by_pool: OnceLock<BTreeMap<String, Value>>,
 }
 
-impl BackendList {
+impl PoolBackends {
     pub(super) fn new(whole: Vec<Value>) -> Self {
         Self { parts: split(&whole), whole, by_pool: OnceLock::new() }
     }
@@ -40,7 +40,7 @@ impl BackendList {
     fn pool(&self, pool: &str) -> Value {
         let index = self.by_pool.get_or_init(|| {
             let mut pools = BTreeMap::<_, Vec<_>>::new();
-            for part in self.parts.iter().filter_map(Item::of) {
+            for part in self.parts.iter().filter_map(BackendItem::of) {
                 pools.entry(part.pool().to_owned()).or_default().push(Value::from_object(part.chosen()));
             }
             pools.into_iter().map(|(pool, members)| (pool, members.into())).collect()
@@ -49,7 +49,7 @@ impl BackendList {
     }
 }
 
-impl Object for BackendList {
+impl Object for PoolBackends {
     fn repr(self: &Arc<Self>) -> ObjectRepr {
         ObjectRepr::Seq
     }
@@ -77,16 +77,17 @@ pub(super) fn apply(
         return Ok(whole);
     }
     let parts = parts(&arguments[0])?;
-    if !parts.iter().filter_map(Item::of).any(Item::has_several_pools) {
+    if !parts.iter().filter_map(BackendItem::of).any(BackendItem::has_several_pools) {
         return Ok(whole);
     }
     arguments[0] = parts.into();
     let parts = items(&state.apply_filter(filter, &arguments)?)?;
-    Ok(Value::from_object(BackendList { whole: items(&whole)?, parts, by_pool: OnceLock::new() }))
+    Ok(Value::from_object(PoolBackends { whole: items(&whole)?, parts, by_pool: OnceLock::new() }))
 }
 
 fn apply_by_pool(state: &mut State<'_, '_>, filter: &str, mut arguments: Vec<Value>) -> Result<Value, Error> {
-    let chosen = |part: Value| Item::of(&part).map(Item::chosen).map_or(part, Value::from_object);
+    let chosen =
+        |part: Value| BackendItem::of(&part).map(BackendItem::chosen).map_or(part, Value::from_object);
     arguments[0] = parts(&arguments[0])?.into_iter().map(chosen).collect();
     if filter == "groupby" {
         set_case_sensitive(&mut arguments)?;
@@ -125,25 +126,25 @@ fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
 
 /// Narrows backends to their parts in a pool, ahead of a test for that pool.
 pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
-    let is_chosen = |value: &Value| Item::of(value).is_some_and(Item::is_chosen);
-    if let Some(list) = list.downcast_object_ref::<BackendList>()
+    let is_chosen = |value: &Value| BackendItem::of(value).is_some_and(BackendItem::is_chosen);
+    if let Some(list) = list.downcast_object_ref::<PoolBackends>()
         && !list.parts.first().is_some_and(is_chosen)
     {
         return Ok(list.pool(pool));
     }
-    let narrowed = |part: Value| match Item::of(&part) {
+    let narrowed = |part: Value| match BackendItem::of(&part) {
         Some(item) if !item.is_chosen() => (item.pool() == pool).then(|| Value::from_object(item.chosen())),
         _ => Some(part),
     };
     Ok(merge(parts(list)?.into_iter().filter_map(narrowed).collect()).into())
 }
 
-/// Lists each backend once for each of its pools, for a loop. The parts of one backend share a mark for `Item::take_once`.
+/// Lists each backend once for each of its pools, for a loop. The parts of one backend share a mark for `BackendItem::take_once`.
 pub(super) fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
     let mut marks = BTreeMap::<usize, SplitMark>::new();
     let mut parts = parts(list)?;
     for part in &mut parts {
-        if let Some(item) = Item::of(part).filter(|item| item.has_several_pools()) {
+        if let Some(item) = BackendItem::of(part).filter(|item| item.has_several_pools()) {
             *part = Value::from_object(item.marked(marks.entry(item.backend()).or_default()));
         }
     }
@@ -155,7 +156,7 @@ fn items(list: &Value) -> Result<Vec<Value>, Error> {
 }
 
 fn parts(list: &Value) -> Result<Vec<Value>, Error> {
-    match list.downcast_object_ref::<BackendList>() {
+    match list.downcast_object_ref::<PoolBackends>() {
         Some(list) => Ok(list.parts.clone()),
         None => Ok(split(&items(list)?)),
     }
@@ -164,7 +165,7 @@ fn parts(list: &Value) -> Result<Vec<Value>, Error> {
 fn split(items: &[Value]) -> Vec<Value> {
     let mut parts = Vec::with_capacity(items.len());
     for value in items {
-        match Item::of(value).filter(|item| item.has_several_pools()) {
+        match BackendItem::of(value).filter(|item| item.has_several_pools()) {
             Some(item) => parts.extend(item.parts().map(Value::from_object)),
             None => parts.push(value.clone()),
         }
@@ -178,7 +179,7 @@ fn merge(parts: Vec<Value>) -> Vec<Value> {
     for part in parts {
         if let Some(last) = items.last_mut()
             && let Some(joined) =
-                Item::of(last).zip(Item::of(&part)).and_then(|(last, part)| last.joined(part))
+                BackendItem::of(last).zip(BackendItem::of(&part)).and_then(|(last, part)| last.joined(part))
         {
             *last = Value::from_object(joined);
         } else {

@@ -8,7 +8,7 @@ pub(super) const CHAIN_MAX: usize = 10_000;
 pub(super) const NESTING_MAX: usize = 150;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Token<'a> {
+pub(super) enum TagToken<'a> {
     /// A name, a keyword or a number.
     Word(&'a str),
     /// Adjacent strings, with their quotes.
@@ -19,7 +19,7 @@ pub(super) enum Token<'a> {
     Filter(&'a str),
     Sign(&'a str),
     /// An opening bracket, and the tokens up to its closing one.
-    Group(char, Vec<Token<'a>>),
+    Group(char, Vec<TagToken<'a>>),
 }
 
 /// A `{{ value }}`, a `{% statement %}` or a `{# comment #}`.
@@ -28,12 +28,12 @@ pub(super) struct Tag<'a> {
     /// The delimiters, each with its `-` or `+`.
     pub(super) open: &'a str,
     pub(super) close: &'a str,
-    pub(super) tokens: Vec<Token<'a>>,
+    pub(super) tokens: Vec<TagToken<'a>>,
     pub(super) span: Range<usize>,
     pub(super) line: usize,
 }
 
-impl<'a> Token<'a> {
+impl<'a> TagToken<'a> {
     /// The text of a single string without escapes.
     pub(super) fn literal(&self) -> Option<&'a str> {
         let Self::Text(quoted) = self else { return None };
@@ -55,25 +55,25 @@ impl<'a> Tag<'a> {
     /// The first word of a statement.
     pub(super) fn keyword(&self) -> Option<&'a str> {
         match self.tokens.first() {
-            Some(Token::Word(word)) if self.open.starts_with("{%") => Some(word),
+            Some(TagToken::Word(word)) if self.open.starts_with("{%") => Some(word),
             _ => None,
         }
     }
 
     /// The tag's tokens, and those within each of its brackets.
-    pub(super) fn runs(&self) -> Vec<&[Token<'a>]> {
+    pub(super) fn runs(&self) -> Vec<&[TagToken<'a>]> {
         runs(&self.tokens)
     }
 }
 
 /// These tokens, and those within each of their brackets.
-pub(super) fn runs<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
+pub(super) fn runs<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     let mut runs = vec![tokens];
     let mut next = 0;
     while let Some(run) = runs.get(next).copied() {
         next += 1;
         for token in run {
-            if let Token::Group(_, inner) = token {
+            if let TagToken::Group(_, inner) = token {
                 runs.push(inner);
             }
         }
@@ -83,13 +83,15 @@ pub(super) fn runs<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
 
 /// Splits an expression at each `and`, `or`, `not`, `if`, `else`, comma, colon and `=`, which bind less tightly than a
 /// comparison. Each part comes with the token that ends it.
-pub(super) fn clauses<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<(&'t [Token<'a>], Option<&'t Token<'a>>)> {
+pub(super) fn clauses<'t, 'a>(
+    tokens: &'t [TagToken<'a>],
+) -> Vec<(&'t [TagToken<'a>], Option<&'t TagToken<'a>>)> {
     let mut clauses = Vec::new();
     let mut start = 0;
     for (at, token) in tokens.iter().enumerate() {
         let ends_clause = match token {
-            Token::Word("not") => at == start, // any other belongs to `is not` or `not in`
-            Token::Word("and" | "or" | "if" | "else") | Token::Sign("," | ":" | "=") => true,
+            TagToken::Word("not") => at == start, // any other belongs to `is not` or `not in`
+            TagToken::Word("and" | "or" | "if" | "else") | TagToken::Sign("," | ":" | "=") => true,
             _ => false,
         };
         if ends_clause {
@@ -102,15 +104,15 @@ pub(super) fn clauses<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<(&'t [Token<'a>], 
 }
 
 /// A clause with exactly one operator of comparison.
-pub(super) struct Comparison<'t, 'a> {
-    pub(super) left: &'t [Token<'a>],
+pub(super) struct Compared<'t, 'a> {
+    pub(super) left: &'t [TagToken<'a>],
     pub(super) operator: &'a str,
-    pub(super) right: &'t [Token<'a>],
+    pub(super) right: &'t [TagToken<'a>],
 }
 
-impl<'t, 'a> Comparison<'t, 'a> {
-    pub(super) fn of(clause: &'t [Token<'a>]) -> Option<Self> {
-        use Token::{Sign, Word};
+impl<'t, 'a> Compared<'t, 'a> {
+    pub(super) fn of(clause: &'t [TagToken<'a>]) -> Option<Self> {
+        use TagToken::{Sign, Word};
 
         let mut found = (0..clause.len()).filter_map(|at| {
             let (left, operator) = match (&clause[..at], &clause[at]) {
@@ -206,7 +208,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is written.
-    fn tokens_up_to(&mut self, close: &str, depth: usize) -> Result<(Vec<Token<'a>>, &'a str), String> {
+    fn tokens_up_to(&mut self, close: &str, depth: usize) -> Result<(Vec<TagToken<'a>>, &'a str), String> {
         let mut tokens = Vec::new();
         loop {
             self.take_while(char::is_whitespace);
@@ -225,24 +227,24 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn token(&mut self, first: char, depth: usize) -> Result<Token<'a>, String> {
+    fn token(&mut self, first: char, depth: usize) -> Result<TagToken<'a>, String> {
         let rest = self.rest();
         Ok(match first {
             '(' | '[' | '{' => {
                 self.at += 1;
-                Token::Group(first, self.tokens_up_to(closing(first), depth + 1)?.0)
+                TagToken::Group(first, self.tokens_up_to(closing(first), depth + 1)?.0)
             }
             '"' | '\'' => {
-                Token::Text(self.take(strings_len(rest).ok_or("syntax error: a string has no end")?))
+                TagToken::Text(self.take(strings_len(rest).ok_or("syntax error: a string has no end")?))
             }
-            '.' => Token::Field(self.name_after_sign()),
-            '|' => Token::Filter(self.name_after_sign()),
-            '0'..='9' => Token::Word(self.take(number_len(rest))),
-            _ if is_name(first) => Token::Word(self.take_while(is_name)),
+            '.' => TagToken::Field(self.name_after_sign()),
+            '|' => TagToken::Filter(self.name_after_sign()),
+            '0'..='9' => TagToken::Word(self.take(number_len(rest))),
+            _ if is_name(first) => TagToken::Word(self.take_while(is_name)),
             _ if matches!(rest.get(..2), Some("==" | "!=" | "<=" | ">=" | "**" | "//")) => {
-                Token::Sign(self.take(2))
+                TagToken::Sign(self.take(2))
             }
-            _ => Token::Sign(self.take(first.len_utf8())),
+            _ => TagToken::Sign(self.take(first.len_utf8())),
         })
     }
 
