@@ -191,7 +191,6 @@ impl Driver {
                 Sign::Claims => Signed::Types(config.sign_types.iter().cloned().collect()),
             },
             roles: RoleRules { mode: config.roles, further: config.guard_types.iter().cloned().collect() },
-            without: BTreeSet::new(),
         };
         if config.fast_detection { settings.detecting_fast() } else { settings }
     }

@@ -53,9 +53,6 @@ pub(crate) struct ProtocolConfig {
     /// Types whose records must be signed whatever the roles. Peers compare this setting.
     pub(crate) signed: Signed,
     pub(crate) roles: RoleRules,
-    /// Always empty.
-    #[allow(dead_code, reason = "the driver still sets it")]
-    pub(crate) without: BTreeSet<std::convert::Infallible>,
 }
 
 impl ProtocolConfig {
@@ -88,7 +85,6 @@ impl ProtocolConfig {
             disabled: BTreeSet::new(),
             signed: Signed::None,
             roles: RoleRules::default(),
-            without: BTreeSet::new(),
         }
     }
 
