@@ -109,7 +109,7 @@ impl Driver {
                         written = last;
                     }
                     Err(Error::Overloaded { .. }) => {
-                        waiting.changed().await.map_err(|_| Error::NotRunning)?
+                        waiting.changed().await.map_err(|_| Error::NotRunning)?;
                     }
                     Err(error) => return Err(error),
                 }

@@ -152,7 +152,7 @@ fn follow_links(path: &Path) -> PathBuf {
     path
 }
 
-/// Copies the extended attributes that this user may set. Access control lists and SELinux labels are among them.
+/// Copies the extended attributes that this user may set. Access control lists and security labels are among them.
 #[cfg(all(feature = "control", target_os = "linux"))]
 fn copy_attributes(from: &Path, to: &File) {
     use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};

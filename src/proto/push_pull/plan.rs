@@ -129,7 +129,7 @@ impl TypeDelta {
         for vectors in cut_into_frames(lists, usize::MAX, to_dots) {
             store.add_spent(&self.of, &vectors, &mut packet);
             let floors = vectors.iter().map(|dots| store.floor(&self.of, &dots.source, dots.epoch)).collect();
-            packet.push(kind::COVERS, &Covers { floors, vectors });
+            packet.push(kind::COVERS, &Covers { vectors, floors });
             packets.push(packet);
             packet = Packet::new();
         }

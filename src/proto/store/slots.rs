@@ -505,12 +505,12 @@ mod tests {
                 let head = RecordHead { seq: 1, version, timestamp_ms, fate };
                 let mut slots = Slots::default();
                 let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
-                let held = slots.get(number).unwrap();
+                let stored = slots.get(number).unwrap();
                 assert_eq!(
-                    (held.head(), held.proof(), held.value()),
+                    (stored.head(), stored.proof(), stored.value()),
                     (head, proof.as_bytes(), &b"value"[..])
                 );
-                assert_eq!(held.len(), "keyvalue".len() + proof.len());
+                assert_eq!(stored.len(), "keyvalue".len() + proof.len());
             }
         }
     }

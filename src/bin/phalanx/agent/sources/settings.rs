@@ -78,7 +78,7 @@ impl TryFrom<SourceTable> for SourceSettings {
         let kind = table.kind()?;
         check_name(&name).map_err(|fault| format!("{fault}, in the source's key name"))?;
         let mut common = DeclaredBackend::default();
-        common.name = name.clone();
+        common.name.clone_from(&name);
         common.pools = table.pool;
         common.labels = table.labels;
         common.weight = table.weight;

@@ -38,7 +38,7 @@ use self::{
     health::{CheckResults, SectionServer},
     plan::{Inputs, Reconciler, ServerChanges},
     processes::HaProxyProcesses,
-    report::{AdminState, Row, RuntimeState, ServerId},
+    report::{AdminState, RuntimeState, ServerId},
     socket::{ask, runtime_state},
     sticky::StickyClients,
 };
