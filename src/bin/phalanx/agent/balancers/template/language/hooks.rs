@@ -74,17 +74,29 @@ impl Source {
     fn expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         for (clause, end) in tokens::clauses(tokens) {
             match Compared::of(clause) {
-                Some(Compared { left, operator, right }) => self
-                    .put("(")
-                    .operand(left)
-                    .put(")|__compare('")
-                    .put(operator)
-                    .put("', ")
-                    .operand(right)
-                    .put(") "),
+                Some(Compared { left, operator, right }) => {
+                    self.put("(").side(left).put(")");
+                    self.put("|__compare('").put(operator).put("', ").side(right).put(") ")
+                }
                 None => self.operand(clause),
             };
             self.operand(end.map(std::slice::from_ref).unwrap_or_default());
+        }
+        self
+    }
+
+    /// A side of a comparison is missing if it calculates with something missing, or takes an item of it.
+    fn side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
+        self.operand(tokens);
+        let is_index =
+            |token: &TagToken<'_>| matches!(token, TagToken::Group('[', _)) && token.field().is_none();
+        if !tokens.iter().any(|token| is_sign(token) || is_index(token)) {
+            return self;
+        }
+        let mut keyword = "if ";
+        for input in tokens.split(is_sign).filter_map(input_of) {
+            self.put(keyword).operand(input).put("is defined ");
+            keyword = "and ";
         }
         self
     }
@@ -138,5 +150,26 @@ impl Source {
                 self.expression(inner).put(tokens::closing(*bracket))
             }
         }
+    }
+}
+
+fn is_sign(token: &TagToken<'_>) -> bool {
+    matches!(token, TagToken::Sign(_))
+}
+
+/// The variable that a term begins with, and its fields. `None` if the term has a default.
+fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
+    if term.iter().any(|token| matches!(token, TagToken::Filter("default" | "d"))) {
+        return None;
+    }
+    match term {
+        [TagToken::Group('(', inner), ..] if tokens::clauses(inner).len() == 1 => input_of(inner),
+        [TagToken::Word(_), rest @ ..] => {
+            let fields = rest.iter().take_while(|token| token.field().is_some()).count();
+            let is_call = matches!(rest.get(fields), Some(TagToken::Group('(', _)));
+            let len = if is_call { fields } else { fields + 1 };
+            (len > 0).then_some(&term[..len])
+        }
+        _ => None,
     }
 }

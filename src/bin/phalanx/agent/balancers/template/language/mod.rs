@@ -155,6 +155,7 @@ impl Template {
 fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
     let is_exhausted = matches!(error.kind(), ErrorKind::OutOfFuel | ErrorKind::WriteFailure);
     let line = error.line().unwrap_or(1);
+    let label = backends.table.missed_label().map(|missed| format!(" ({missed})")).unwrap_or_default();
     let text = match error.kind() {
         ErrorKind::OutOfFuel => {
             let excess = error.detail().unwrap_or("it takes too many steps or too much memory");
@@ -164,10 +165,10 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
             format!("prints more than {} MiB; see the limits in docs/templates.md", budget::OUTPUT_MAX >> 20)
         }
         ErrorKind::UndefinedError => {
-            let label =
-                backends.table.missed_label().map(|missed| format!(" ({missed})")).unwrap_or_default();
             format!("line {line}: a value is undefined{label}; test it first, or add `| default(…)`")
         }
+        // minijinja has no kind of its own for arithmetic with an undefined value.
+        _ if error.detail().is_some_and(|detail| detail.contains("undefined")) => located(error) + &label,
         _ => located(error),
     };
     RenderFault { text, is_exhausted }

@@ -216,6 +216,11 @@ fn a_missing_label_is_false_in_any_condition() {
         "b.labels.path < 'z'",
         "b.labels.path.split(' ') | first",
         "b.labels.path[:2] == '/a'",
+        "b.labels.path.split(' ')[1] == 'b'",
+        "path[0] == '/'",
+        "2 * (path | length) + 1 > 8",
+        "'/a bc' == b.labels['path'] ~ 'c'",
+        "path | default('abcde') | length + 1 < 6",
         "'a' in b.labels.path",
         "path.endswith(('x', 'b'))",
     ] {
