@@ -163,10 +163,12 @@ fn count(path: &str, times: usize) -> Result<u64, Box<dyn Error>> {
 }
 
 fn valgrind(path: &str, times: usize, out: &Path) -> Result<String, Box<dyn Error>> {
+    // Arguments of another length would move the stack, and so change what `memcpy` costs in the set-up.
+    let times = format!("{times:04}");
     let run = Command::new("valgrind")
         .args(["--tool=callgrind", &format!("--callgrind-out-file={}", out.display())])
         .arg(std::env::current_exe()?)
-        .args(["take", path, &times.to_string()])
+        .args(["take", path, &times])
         .output()
         .map_err(|error| format!("valgrind: {error}; it is in the package of that name"))?;
     Ok(String::from_utf8_lossy(&run.stderr).into())
