@@ -115,7 +115,7 @@ impl Driver {
         *write(&self.setup) = Arc::clone(&setup);
         self.batch_len.store(setup.config.max_batch_size, SeqCst);
         if let Some(run) = self.run() {
-            run.reconfigure(self.protocol_config(run.cluster.clone(), run.advertised(), run.epoch));
+            run.reconfigure(&self.protocol_config(run.cluster.clone(), run.advertised(), run.epoch));
             self.update_background(&run);
         }
         self.put_tags(setup.config.tags.clone());

@@ -273,7 +273,7 @@ impl Running {
         handle
     }
 
-    pub(super) fn reconfigure(&self, settings: ProtocolConfig) {
+    pub(super) fn reconfigure(&self, settings: &ProtocolConfig) {
         if let Some(transport) = self.transport() {
             transport.set_connections_max(settings.max_connections);
         }

@@ -25,7 +25,7 @@ impl Protocol {
     }
 
     /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
-    pub(crate) fn reconfigure(&mut self, new: ProtocolConfig, now: Now) {
+    pub(crate) fn reconfigure(&mut self, new: &ProtocolConfig, now: Now) {
         self.enter(now);
         let ticks = self.cx.config.ticks();
         let old = self.cx.config.clone();
@@ -39,7 +39,7 @@ impl Protocol {
             disabled: old.disabled,
             signed: old.signed,
             roles: old.roles,
-            ..new
+            ..*new
         };
         self.store.reconfigure(self.cx.config.tombstone_ttl, self.cx.config.max_batch_size);
         for ((timer, interval), (_, before)) in self.cx.config.ticks().into_iter().zip(ticks) {

@@ -18,7 +18,7 @@ fn pings(outputs: &[Output]) -> usize {
 fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut crate::proto::ProtocolConfig)) {
     let mut new = config("a");
     change(&mut new);
-    a.reconfigure(new, at(ms));
+    a.reconfigure(&new, at(ms));
 }
 
 #[test]
