@@ -158,7 +158,7 @@ impl<'a> OwnWords<'a> {
         for tag in tags {
             match tag.keyword() {
                 Some("for") => {
-                    loop_names.push(tag.tokens.split(|token| *token == TagToken::Word("in")).next())
+                    loop_names.push(tag.tokens.split(|token| *token == TagToken::Word("in")).next());
                 }
                 Some("endfor") => _ = loop_names.pop(),
                 _ => {}
