@@ -173,8 +173,10 @@ mod tests {
             use proptest::prelude::*;
             let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
             proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
-                let (mut pending, mut version) = (ProviderQueue::default(), 0);
-                let (mut written, mut heard) = (HashMap::new(), HashMap::<String, u64>::new());
+                let mut pending = ProviderQueue::default();
+                let mut version = 0;
+                let mut written = HashMap::new();
+                let mut heard = HashMap::<String, u64>::new();
                 let mut hear = |batch: ProviderBatch| for record in batch.to_vec() {
                     let before = heard.insert(record.key, record.version);
                     assert!(before.is_none_or(|before| before < record.version));
