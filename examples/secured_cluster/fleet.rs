@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     path::Path,
     process::Stdio,
     time::Duration,
@@ -25,6 +26,8 @@ pub(crate) struct Fleet {
     told: mpsc::Sender<(String, Line)>,
     inbox: mpsc::Receiver<(String, Line)>,
     pub(crate) journal: Journal,
+    /// Makes the command that runs a node with a configuration file. A test has its own.
+    pub(crate) node_command: fn(&Path) -> io::Result<Command>,
 }
 
 struct Process {
@@ -53,13 +56,12 @@ pub(crate) struct Mark(usize);
 impl Fleet {
     pub(crate) fn new() -> Self {
         let (told, inbox) = mpsc::channel(1_024);
-        Self { processes: BTreeMap::new(), told, inbox, journal: Journal::default() }
+        Self { processes: BTreeMap::new(), told, inbox, journal: Journal::default(), node_command }
     }
 
     /// Starts a node in a process of its own: this program, run anew. When that was.
     pub(crate) fn start(&mut self, name: &str, config: &Path) -> Result<u64, Fault> {
-        let mut command = Command::new(std::env::current_exe()?);
-        command.args(["--node", "--control", "--config"]).arg(config);
+        let mut command = (self.node_command)(config)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         // The story's configuration is its own.
         for (variable, _) in std::env::vars_os() {
@@ -137,6 +139,12 @@ impl Fleet {
         .await
         .ok()?
     }
+}
+
+fn node_command(config: &Path) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["--node", "--control", "--config"]).arg(config);
+    Ok(command)
 }
 
 impl Journal {

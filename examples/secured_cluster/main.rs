@@ -1,15 +1,21 @@
 //! A secured cluster, end to end: certificates, separate processes, shared state, a crash, a return, a
-//! goodbye, and two intruders who stay outside. Narrates what it sees and exits 0 only if it saw all of it.
+//! goodbye, two intruders who stay outside, and a host that enrols. At the end the nodes send requests through a
+//! pool, and a backend is drained and shut down without the loss of one. Narrates what it sees and exits 0 only
+//! if it saw all of it.
 //!
 //! ```sh
 //! cargo demo                                      # builds sooner, with little optimisation
 //! cargo run --release --example secured_cluster
 //! ```
 //!
-//! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], `certificates.rs` makes the
-//! authority, the identities and the configuration files, `story.rs` and `trials.rs` are the acts. The rest
-//! (`fleet.rs`, `notes.rs`, `report.rs`, `options.rs`) starts processes, hears them and prints.
+//! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], and `balancer.rs` adds a
+//! [`phalanx::lb::Pool`] to it. `certificates.rs` makes the authority, the identities and the configuration
+//! files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the acts, and `backend.rs` is the server
+//! behind the pool. The rest (`fleet.rs`, `notes.rs`, `report.rs`, `options.rs`) starts processes, hears them
+//! and prints.
 
+mod backend;
+mod balancer;
 mod certificates;
 mod enrolment;
 mod fleet;
@@ -18,6 +24,7 @@ mod notes;
 mod options;
 mod report;
 mod story;
+mod traffic;
 mod trials;
 
 use std::{

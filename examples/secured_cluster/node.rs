@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tracing_subscriber::EnvFilter;
 
 use crate::{
+    balancer::Balancer,
     notes::{Line, Note, Record, now},
     report,
 };
@@ -56,6 +57,7 @@ async fn serve(config: &Path, teller: Teller) -> Result<(), Error> {
     cluster.register_provider(Arc::new(Weights(teller)))?;
     let mut commands = read_input();
     let mut typing = true;
+    let mut balancer = None;
 
     let mut end = pin!(asked_to_end());
     let mut start = pin!(cluster.start());
@@ -74,7 +76,7 @@ async fn serve(config: &Path, teller: Teller) -> Result<(), Error> {
             line = commands.recv(), if typing => match line {
                 Some(line) if line.trim() == "leave" => break,
                 Some(line) => {
-                    if let Err(error) = obey(&line, &cluster, teller) {
+                    if let Err(error) = obey(&line, &cluster, &mut balancer, teller) {
                         teller.tell(Note::Refused { error: error.to_string() });
                     }
                 }
@@ -91,7 +93,15 @@ async fn serve(config: &Path, teller: Teller) -> Result<(), Error> {
 }
 
 /// Does what a line says.
-fn obey(line: &str, cluster: &Cluster, teller: Teller) -> Result<(), Error> {
+fn obey(line: &str, cluster: &Cluster, balancer: &mut Option<Balancer>, teller: Teller) -> Result<(), Error> {
+    if let Some(command) = line.strip_prefix("pool ") {
+        // The earlier acts write plain records, so a node has no fleet until it needs one.
+        let balancer = match balancer {
+            Some(balancer) => balancer,
+            None => balancer.insert(Balancer::attach(cluster, teller)?),
+        };
+        return balancer.obey(command);
+    }
     let mut words = line.splitn(4, ' ').map(str::trim);
     match (words.next().unwrap_or(""), words.next(), words.next(), words.next()) {
         ("broadcast", Some(state_type), Some(key), Some(value)) => {
@@ -216,13 +226,13 @@ fn read_input() -> mpsc::Receiver<String> {
 
 /// Tells whoever listens: a program in JSON lines, a reader in words.
 #[derive(Clone, Copy)]
-struct Teller {
+pub(crate) struct Teller {
     control: bool,
     begun: u64,
 }
 
 impl Teller {
-    fn tell(self, note: Note) {
+    pub(crate) fn tell(self, note: Note) {
         self.tell_at(now(), note);
     }
 
@@ -260,6 +270,10 @@ fn in_words(note: &Note) -> String {
         },
         Note::Counted { refused } if refused.is_empty() => "no connection was refused".into(),
         Note::Counted { refused } => format!("connections refused: {refused:?}"),
+        Note::Sends => "sends requests".into(),
+        Note::Lost { error } => format!("a request is lost: {error}"),
+        Note::Sent { requests } => format!("has sent {requests} requests"),
+        Note::Drained { confirmations } => format!("{confirmations} nodes confirm the drain"),
         Note::Leaves => "leaves".into(),
         Note::Stopped | Note::Gone => "has left".into(),
     }

@@ -44,6 +44,14 @@ pub(crate) enum Note {
     Records { records: Vec<Record> },
     /// How many connections were refused, by cause.
     Counted { refused: BTreeMap<String, u64> },
+    /// The node's pool has all backends, and its clients start.
+    Sends,
+    /// A request got no answer.
+    Lost { error: String },
+    /// The node's clients have ended, after this many requests.
+    Sent { requests: usize },
+    /// A drain that was ordered here is complete, and this many nodes have confirmed it.
+    Drained { confirmations: usize },
     /// `stop` was called.
     Leaves,
     /// `stop` has returned.

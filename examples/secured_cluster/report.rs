@@ -33,10 +33,13 @@ pub(crate) enum Check {
     Whole,
     Enrolled,
     TokenUsed,
+    Confirmed,
+    NoneLate,
+    NoneLost,
 }
 
 impl Check {
-    const ALL: [(Self, &str); 16] = [
+    const ALL: [(Self, &str); 19] = [
         (Self::Joined, "every node joins, and all agree on who is alive"),
         (Self::Health, "a health record arrives everywhere"),
         (Self::CircuitBreaker, "a circuit-breaker record arrives everywhere"),
@@ -53,6 +56,9 @@ impl Check {
         (Self::Whole, "the cluster is whole afterwards, and still spreads news"),
         (Self::Enrolled, "a new host with nothing but a token gets a certificate, and joins"),
         (Self::TokenUsed, "the used token is refused"),
+        (Self::Confirmed, "every node confirms a drain, and not before the open requests are answered"),
+        (Self::NoneLate, "no request reaches the drained backend after the confirmation"),
+        (Self::NoneLost, "no request is lost, although the drained backend is shut down"),
     ];
 }
 
@@ -115,8 +121,7 @@ impl Report {
 
     /// The end: whether everything was seen, and what was not.
     pub(crate) fn verdict(&self, fault: Option<&str>) -> ExitCode {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let missing: Vec<_> = Check::ALL.iter().filter(|(check, _)| !seen.contains(check)).collect();
+        let missing: Vec<_> = Check::ALL.iter().filter(|(check, _)| !self.has_seen(*check)).collect();
         let took = span(self.begun, now());
         if let Some(fault) = fault {
             print(&format!("\n{} {fault}\n", self.paint("31", "the story broke off:")));
@@ -134,6 +139,10 @@ impl Report {
             print(&format!("  ✗ {text}\n"));
         }
         ExitCode::FAILURE
+    }
+
+    pub(crate) fn has_seen(&self, check: Check) -> bool {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).contains(&check)
     }
 
     fn paint(&self, code: &str, text: &str) -> String {

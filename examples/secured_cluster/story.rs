@@ -1,5 +1,5 @@
 //! The acts of a cluster's life: joining, sharing state, a crash, a return, a goodbye. The intruders are in
-//! `trials`, and a new host in `enrolment`.
+//! `trials`, a new host in `enrolment`, and a drain under traffic in `traffic`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,6 +55,20 @@ impl Story {
     }
 
     pub(crate) async fn tell(&mut self) -> Result<(), Fault> {
+        let certificates = self.begin().await?;
+        self.share().await;
+        self.hundred().await;
+        self.crash_and_return().await?;
+        self.leave().await;
+        self.trials(&certificates).await?;
+        self.enrolment(&certificates).await?;
+        self.traffic().await?;
+        self.end().await;
+        Ok(())
+    }
+
+    /// Makes the certificates, and starts the cluster.
+    pub(crate) async fn begin(&mut self) -> Result<Certificates, Fault> {
         let begun = now();
         let sockets = self.reserve_ports()?;
         let certificates = Certificates::open(self.dir.clone(), CLUSTER)?;
@@ -64,14 +78,7 @@ impl Story {
         self.report.tell(&text, &span(begun, now()));
 
         self.join(sockets).await?;
-        self.share().await;
-        self.hundred().await;
-        self.crash_and_return().await?;
-        self.leave().await;
-        self.trials(&certificates).await?;
-        self.enrolment(&certificates).await?;
-        self.end().await;
-        Ok(())
+        Ok(certificates)
     }
 
     /// Free ports, held until the nodes take them.

@@ -1,0 +1,97 @@
+//! A backend is a TCP server that answers one line with another. It knows nothing of the cluster, and counts
+//! what reaches it.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{Fault, notes::now, story::SOON};
+
+pub(crate) const REQUEST: &str = "hello\n";
+pub(crate) const ANSWER: &str = "ok\n";
+/// The time that a request takes. It also paces the clients, so that 32 nodes fit on a small machine.
+const WORK: Duration = Duration::from_millis(100);
+
+pub(crate) struct Backend {
+    pub(crate) name: &'static str,
+    pub(crate) address: SocketAddr,
+    state: watch::Sender<State>,
+    server: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The time at which each request arrived.
+    arrivals: Vec<u64>,
+    answered: usize,
+    is_stalled: bool,
+}
+
+impl Backend {
+    pub(crate) async fn start(name: &'static str) -> io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        let state = watch::Sender::new(State::default());
+        let mut server = JoinSet::new();
+        server.spawn(serve(listener, state.clone()));
+        Ok(Self { name, address, state, server })
+    }
+
+    /// Waits until `count` more requests have arrived.
+    pub(crate) async fn wait_for_requests(&self, count: usize) -> Result<(), Fault> {
+        let wanted = self.state.borrow().arrivals.len() + count;
+        let mut state = self.state.subscribe();
+        let arrived = state.wait_for(|state| state.arrivals.len() >= wanted);
+        timeout(SOON, arrived).await.map_err(|_| format!("{} gets too few requests", self.name))??;
+        Ok(())
+    }
+
+    /// Holds back all answers until [`resume`](Self::resume).
+    pub(crate) fn stall(&self) {
+        self.state.send_modify(|state| state.is_stalled = true);
+    }
+
+    pub(crate) fn resume(&self) {
+        self.state.send_modify(|state| state.is_stalled = false);
+    }
+
+    /// Closes the port and cuts every open connection.
+    pub(crate) async fn shut_down(&mut self) {
+        self.server.shutdown().await;
+    }
+
+    pub(crate) fn open_requests(&self) -> usize {
+        let state = self.state.borrow();
+        state.arrivals.len() - state.answered
+    }
+
+    /// Counts the requests that arrived before `time`, and those that arrived from then on.
+    pub(crate) fn requests_around(&self, time: u64) -> (usize, usize) {
+        let state = self.state.borrow();
+        let before = state.arrivals.iter().filter(|arrival| **arrival < time).count();
+        (before, state.arrivals.len() - before)
+    }
+}
+
+async fn serve(listener: TcpListener, state: watch::Sender<State>) {
+    let mut connections = JoinSet::new();
+    while let Ok((stream, _)) = listener.accept().await {
+        connections.spawn(answer(stream, state.clone()));
+    }
+}
+
+async fn answer(mut stream: TcpStream, state: watch::Sender<State>) -> Result<(), Fault> {
+    BufReader::new(&mut stream).read_line(&mut String::new()).await?;
+    state.send_modify(|state| state.arrivals.push(now()));
+    sleep(WORK).await;
+    state.subscribe().wait_for(|state| !state.is_stalled).await?;
+    state.send_modify(|state| state.answered += 1);
+    stream.write_all(ANSWER.as_bytes()).await?;
+    Ok(())
+}

@@ -1,0 +1,137 @@
+//! A node acts as a balancer: it sends requests through a [`Pool`], which follows the fleet's list of backends
+//! and its drains. No request is repeated, so each failure counts as a loss.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use phalanx::{
+    Cluster, Error,
+    lb::{Backend, Drain, Fleet, Pool},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    Fault,
+    backend::{ANSWER, REQUEST},
+    node::Teller,
+    notes::Note,
+    story::SOON,
+};
+
+pub(crate) const POOL: &str = "web";
+pub(crate) const BACKENDS: [&str; 3] = ["web-1", "web-2", "web-3"];
+/// The number of requests that a node has open at a time.
+const CLIENTS: usize = 4;
+/// The pause before a node asks its pool again after a failure.
+const PAUSE: Duration = Duration::from_millis(10);
+
+pub(crate) struct Balancer {
+    fleet: Fleet,
+    teller: Teller,
+    is_stopped: Arc<AtomicBool>,
+    tasks: JoinSet<()>,
+}
+
+impl Balancer {
+    pub(crate) fn attach(cluster: &Cluster, teller: Teller) -> Result<Self, Error> {
+        let fleet = Fleet::attach(cluster)?;
+        Ok(Self { fleet, teller, is_stopped: Arc::default(), tasks: JoinSet::new() })
+    }
+
+    /// Carries out a command of the story.
+    pub(crate) fn obey(&mut self, command: &str) -> Result<(), Error> {
+        let words: Vec<_> = command.split_whitespace().collect();
+        match words[..] {
+            ["add", name, address] => self.add(name, address)?,
+            ["send"] => {
+                let pool = self.fleet.pool(POOL);
+                self.tasks.spawn(send_requests(pool, Arc::clone(&self.is_stopped), self.teller));
+            }
+            ["drain", name] => self.drain(name.into())?,
+            ["stop"] => self.is_stopped.store(true, Ordering::Relaxed),
+            _ => self
+                .teller
+                .tell(Note::Refused { error: "use add NAME ADDRESS, send, drain NAME or stop".into() }),
+        }
+        Ok(())
+    }
+
+    /// Puts a backend on the list that all nodes share.
+    fn add(&self, name: &str, address: &str) -> Result<(), Error> {
+        let mut backend = Backend::at(address);
+        backend.pool = Some(POOL.into());
+        self.fleet.backends().set(name, backend)
+    }
+
+    /// Orders a drain for the whole fleet, and reports when every node has confirmed it.
+    fn drain(&mut self, name: String) -> Result<(), Error> {
+        let drains = self.fleet.drains().clone();
+        drains.start(&name, Drain::new(POOL, "alice", "update"))?;
+        let teller = self.teller;
+        self.tasks.spawn(async move {
+            match drains.wait_drained(&name, SOON * 2).await {
+                Ok(view) => {
+                    let confirmations = view.nodes.values().filter(|node| node.done).count();
+                    teller.tell(Note::Drained { confirmations });
+                }
+                Err(error) => teller.tell(Note::Refused { error: error.to_string() }),
+            }
+        });
+        Ok(())
+    }
+}
+
+async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, teller: Teller) {
+    // Another node has listed the backends a moment ago, so they may still be on their way.
+    for wanted in BACKENDS {
+        while pool.pick_where(|name, _| name == wanted).is_err() {
+            sleep(PAUSE).await;
+        }
+    }
+    teller.tell(Note::Sends);
+    let clients = (0..CLIENTS).map(|_| client(&pool, &is_stopped, teller));
+    let requests = join_all(clients).await.iter().sum();
+    teller.tell(Note::Sent { requests });
+}
+
+/// Sends one request after the other, and returns their number.
+async fn client(pool: &Pool, is_stopped: &AtomicBool, teller: Teller) -> usize {
+    let mut requests = 0;
+    while !is_stopped.load(Ordering::Relaxed) {
+        requests += 1;
+        if let Err(error) = request(pool).await {
+            teller.tell(Note::Lost { error: error.to_string() });
+            sleep(PAUSE).await;
+        }
+    }
+    requests
+}
+
+async fn request(pool: &Pool) -> Result<(), Fault> {
+    let picked = pool.pick()?;
+    let mut stream = TcpStream::connect(picked.address()).await.inspect_err(|_| picked.unreachable())?;
+    exchange(&mut stream).await.inspect_err(|_| picked.erred())?;
+    picked.succeeded();
+    Ok(()) // a drain waits for this request until `picked` is dropped
+}
+
+async fn exchange(stream: &mut TcpStream) -> Result<(), Fault> {
+    stream.write_all(REQUEST.as_bytes()).await?;
+    let mut answer = String::new();
+    timeout(SOON * 2, stream.read_to_string(&mut answer)).await??;
+    if answer != ANSWER {
+        return Err(format!("the backend answered {answer:?}").into());
+    }
+    Ok(())
+}

@@ -1,0 +1,194 @@
+//! The last act drains a backend under traffic and shuts it down. The backends count the requests that arrive,
+//! and the balancers those that they send and lose.
+
+use crate::{
+    Fault,
+    backend::Backend,
+    balancer::{BACKENDS, POOL},
+    fleet::Mark,
+    notes::{Note, now, span},
+    report::Check,
+    story::{SOON, Story},
+};
+
+/// A stage of the act lasts until web-2 has had this many requests for each balancer.
+const STAGE: usize = 10;
+
+/// The counts of the act, in requests.
+#[derive(Debug)]
+pub(crate) struct Counts {
+    sent: usize,
+    /// The requests that reached any backend.
+    arrived: usize,
+    /// The requests that reached web-1 after its drain was confirmed.
+    late: usize,
+    lost: usize,
+}
+
+impl Story {
+    pub(crate) async fn traffic(&mut self) -> Result<Counts, Fault> {
+        self.report.act("A backend is drained under traffic");
+        let mark = self.fleet.journal.mark();
+        let stage = STAGE * self.alive.len();
+        let mut web_1 = self.add_backend(BACKENDS[0]).await?;
+        let web_2 = self.add_backend(BACKENDS[1]).await?;
+        let web_3 = self.add_backend(BACKENDS[2]).await?;
+        self.command_all("pool send", |note| matches!(note, Note::Sends)).await?;
+        let text = format!("all {} nodes send requests through the pool {POOL}", self.alive.len());
+        self.report.tell(&text, "");
+        web_2.wait_for_requests(stage).await?;
+
+        let confirmed = self.drain(&web_1).await?;
+        // web-1 listens for one more stage, so that it would count a late request.
+        web_2.wait_for_requests(stage).await?;
+        web_1.shut_down().await;
+        self.report.tell("web-1 is shut down, and the traffic goes on", "");
+        web_2.wait_for_requests(stage).await?;
+
+        self.command_all("pool stop", |note| matches!(note, Note::Sent { .. })).await?;
+        let counts = self.count_requests(mark, [&web_1, &web_2, &web_3], confirmed);
+        self.judge(mark, &counts);
+        Ok(counts)
+    }
+
+    /// Starts a backend in this process, and has lb-1 list it.
+    async fn add_backend(&mut self, name: &'static str) -> Result<Backend, Fault> {
+        let backend = Backend::start(name).await?;
+        self.fleet.command("lb-1", &format!("pool add {name} {}", backend.address)).await;
+        self.report
+            .tell(&format!("{name} serves at {}; lb-1 lists it in the pool {POOL}", backend.address), "");
+        Ok(backend)
+    }
+
+    /// Gives a command to every node, and waits until each has replied.
+    async fn command_all(&mut self, command: &str, is_reply: fn(&Note) -> bool) -> Result<(), Fault> {
+        let mark = self.fleet.journal.mark();
+        for name in &self.alive {
+            self.fleet.command(name, command).await;
+        }
+        let replied = self.fleet.until(SOON, |journal| journal.everywhere(mark, &self.alive, is_reply)).await;
+        replied.ok_or_else(|| format!("a node has not replied to `{command}`"))?;
+        Ok(())
+    }
+
+    /// Has lb-1 drain web-1, and returns the time of the confirmation.
+    async fn drain(&mut self, web_1: &Backend) -> Result<u64, Fault> {
+        // The stall makes sure that the order meets open requests, however slow the machine is.
+        web_1.stall();
+        web_1.wait_for_requests(1).await?;
+        let mark = self.fleet.journal.mark();
+        let ordered = now();
+        self.fleet.command("lb-1", "pool drain web-1").await;
+        let known = self.fleet.until(SOON, |journal| journal.everywhere(mark, &self.alive, is_order)).await;
+        known.ok_or("the order to drain web-1 has not reached every node")?;
+        let open = web_1.open_requests();
+        let text = format!("lb-1 drains web-1; all know; requests still open there: {open}");
+        self.report.tell(&text, &span(ordered, now()));
+
+        let resumed = now();
+        web_1.resume();
+        let outcome = self.fleet.until(SOON * 2, |journal| journal.first(mark, "lb-1", drain_outcome)).await;
+        let (confirmed, outcome) = outcome.ok_or("the drain of web-1 is not confirmed")?;
+        let confirmations = outcome?;
+        let has_waited = open > 0 && confirmed >= resumed;
+        let is_seen = has_waited && confirmations == self.alive.len();
+        let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
+        let measured = format!("{} after the order", span(ordered, confirmed));
+        self.report.check(Check::Confirmed, is_seen, &text, &measured);
+        Ok(confirmed)
+    }
+
+    /// Prints each backend's requests, and adds up those of backends and balancers.
+    fn count_requests(&self, mark: Mark, backends: [&Backend; 3], confirmed: u64) -> Counts {
+        let (_, late) = backends[0].requests_around(confirmed);
+        let mut counts = Counts { sent: 0, arrived: 0, late, lost: 0 };
+        for backend in backends {
+            let (before, after) = backend.requests_around(confirmed);
+            let text = format!(
+                "{} got {before:>3} requests before the confirmation, {after:>3} after",
+                backend.name
+            );
+            self.report.tell(&text, "");
+            counts.arrived += before + after;
+        }
+        for entry in self.fleet.journal.since(mark) {
+            match entry.note {
+                Note::Sent { requests } => counts.sent += requests,
+                Note::Lost { .. } => counts.lost += 1,
+                _ => {}
+            }
+        }
+        counts
+    }
+
+    fn judge(&self, mark: Mark, counts: &Counts) {
+        let Counts { sent, arrived, late, lost } = *counts;
+        let text = "no request reached web-1 after the confirmation";
+        self.report.check(Check::NoneLate, late == 0, text, &format!("{late} late"));
+        let measured = format!("{sent} sent, {arrived} arrived, {lost} lost");
+        let is_seen = lost == 0 && arrived == sent;
+        self.report.check(Check::NoneLost, is_seen, "no request was lost, and none was repeated", &measured);
+        for entry in self.fleet.journal.since(mark) {
+            if let Note::Lost { error } = &entry.note {
+                self.report.quote(&entry.node, error);
+                break;
+            }
+        }
+    }
+}
+
+fn is_order(note: &Note) -> bool {
+    matches!(note, Note::Record { record, .. } if record.state_type == "drain" && record.key.starts_with("web-1"))
+}
+
+/// Reads the end of a drain from a note: the number of nodes that confirmed it, or the library's error.
+fn drain_outcome(note: &Note) -> Option<Result<usize, String>> {
+    match note {
+        Note::Drained { confirmations } => Some(Ok(*confirmations)),
+        Note::Refused { error } => Some(Err(error.clone())),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, io, path::Path};
+
+    use tokio::process::Command;
+
+    use super::*;
+    use crate::{node, report::Report, runtime};
+
+    const NODE_CONFIG: &str = "DEMO_NODE_CONFIG";
+
+    #[test]
+    fn a_drained_backend_is_shut_down_and_no_request_is_lost() -> Result<(), Fault> {
+        if let Some(config) = env::var_os(NODE_CONFIG) {
+            runtime()?.block_on(node::run(config.as_ref(), true));
+            return Ok(());
+        }
+        let dir = tempfile::tempdir()?;
+        let report = Report::new(3, dir.path(), false);
+        let counts = runtime()?.block_on(async {
+            let mut story = Story::new(report.clone(), 3, dir.path().into());
+            story.fleet.node_command = this_test_as_a_node;
+            story.begin().await?;
+            story.traffic().await
+        })?;
+
+        assert!(report.has_seen(Check::Confirmed));
+        assert!(counts.sent >= 3 * 3 * STAGE, "{counts:?}");
+        assert_eq!(counts.arrived, counts.sent);
+        assert_eq!(counts.late, 0);
+        assert_eq!(counts.lost, 0);
+        Ok(())
+    }
+
+    /// The test harness takes no `--node`, so each node is another run of the test above.
+    fn this_test_as_a_node(config: &Path) -> io::Result<Command> {
+        let mut command = Command::new(env::current_exe()?);
+        command.args(["--quiet", "a_drained_backend_is_shut_down_and_no_request_is_lost"]);
+        command.env(NODE_CONFIG, config);
+        Ok(command)
+    }
+}
