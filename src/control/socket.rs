@@ -115,7 +115,12 @@ impl ControlSocket {
                     Ok((stream, _)) => stream,
                     Err(error) => {
                         if let Some(times) = failures.note() {
-                            tracing::warn!(error = %OneLine(&error), times, "the control socket cannot accept clients; retrying in a second");
+                            tracing::warn!(
+                                error = %OneLine(&error),
+                                times,
+                                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                                "the control socket cannot accept clients; retrying in a second"
+                            );
                         }
                         sleep(ACCEPT_PAUSE).await;
                         continue;
@@ -135,7 +140,12 @@ impl ControlSocket {
                 Err(fault) => fault,
             };
             if let Some(times) = refusals.note() {
-                tracing::warn!(fault, times, "the control socket refused a client");
+                tracing::warn!(
+                    fault,
+                    times,
+                    advice = "use the agent's user or root, and close unused clients",
+                    "the control socket refused a client"
+                );
             }
             clients.spawn(refuse(stream, fault));
         }

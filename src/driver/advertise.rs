@@ -61,6 +61,7 @@ fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
             name,
             fault,
             times,
+            advice = "repair DNS; the lookup is repeated",
             "advertise-address: cannot resolve the name; advertising another address meanwhile"
         );
     }
@@ -165,7 +166,11 @@ impl Running {
         let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
-                %seen, %by, told = %current, times,
+                %seen,
+                %by,
+                told = %current,
+                times,
+                advice = "set advertise-address, unless it is right already",
                 "peers see this node at another address than it advertises; is advertise-address missing?"
             );
         }
@@ -186,12 +191,25 @@ impl Running {
         let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else { return };
         if self.read(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
             let zone = zone.unwrap_or_default();
-            tracing::warn!(zone, %through, times, "a zone is reached only through another node");
+            tracing::warn!(
+                zone,
+                %through,
+                times,
+                advice = "open UDP between the sites, unless they are meant to meet at a hub",
+                "a zone is reached only through another node"
+            );
         } else {
             let current = self.advertised();
             let seen = self.read(Protocol::seen_elsewhere).flatten().unwrap_or(current);
             tracing::warn!(
-                %peer, %address, %through, error = %OneLine(&error), told = %current, %seen, times,
+                %peer,
+                %address,
+                %through,
+                error = %OneLine(&error),
+                told = %current,
+                %seen,
+                times,
+                advice = "correct advertise-address on that member, or open UDP between the two",
                 "a member is alive but unreachable at its advertised address; is its advertise-address right?"
             );
         }

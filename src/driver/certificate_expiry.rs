@@ -48,7 +48,11 @@ pub(super) async fn watch(run: Weak<Running>) {
                 "the list with the number {number} was due for an update at {since}, so any later revocation \
                  is unknown here; it applies until reload_identity supplies a newer one"
             );
-            tracing::warn!(reason, "a revocation list is overdue");
+            tracing::warn!(
+                reason,
+                advice = "publish a new list, and give it to a node as tls.crl",
+                "a revocation list is overdue"
+            );
             driver.publish_own(EventKind::RevocationListStale, EventData::Reason(reason));
         }
         stale = lists;
@@ -59,9 +63,17 @@ pub(super) async fn watch(run: Weak<Running>) {
 
 fn warn(driver: &Driver, ending: &Ending, reason: String) {
     if ending.authority().is_some() {
-        tracing::warn!(reason, "the node's certificate authority must be replaced");
+        tracing::warn!(
+            reason,
+            advice = "replace the CA or renew the intermediate, as in docs/certificates.md",
+            "the node's certificate authority must be replaced"
+        );
     } else {
-        tracing::warn!(reason, "the node's certificate must be renewed");
+        tracing::warn!(
+            reason,
+            advice = "renew it before peers disconnect this node; that needs no restart",
+            "the node's certificate must be renewed"
+        );
     }
     driver.publish_own(EventKind::IdentityExpiring, EventData::Reason(reason));
 }

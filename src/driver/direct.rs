@@ -227,7 +227,11 @@ impl Channels {
                 runtime.block_on(serve);
             }
             Err(error) => {
-                tracing::warn!(error = %OneLine(&error), "no runtime for a message handler; it is not called");
+                tracing::warn!(
+                    error = %OneLine(&error),
+                    advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                    "no runtime for a message handler; it is not called"
+                );
                 let _ = built.send(error); // awaited if the node has started
             }
         };
@@ -308,7 +312,11 @@ fn note_panic(ended: Result<(), JoinError>, faults: &mut Repeats, panics: &Atomi
     let Err(error) = ended else { return };
     let Ok(payload) = error.try_into_panic() else { return };
     if let Some(times) = faults.note(clock::monotonic()) {
-        tracing::warn!(times, "a message handler panicked; it stays registered");
+        tracing::warn!(
+            times,
+            advice = "fix the panic; only that call was lost",
+            "a message handler panicked; it stays registered"
+        );
     }
     panics.fetch_add(1, SeqCst);
     discard(payload);

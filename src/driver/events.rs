@@ -127,7 +127,11 @@ impl<T: Publishable> Subscribers<T> {
             has_thread: AtomicBool::new(false),
         });
         if let Err(error) = self.start_thread(&subscriber) {
-            tracing::warn!(error = %OneLine(&error), "no thread for an event subscriber; its queue may overflow");
+            tracing::warn!(
+                error = %OneLine(&error),
+                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                "no thread for an event subscriber; its queue may overflow"
+            );
         }
         let id = self.add(Reader::Callback(subscriber));
         let subscribers = Arc::clone(self);

@@ -168,7 +168,12 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else { return };
         let is_new = run.step(|protocol, now| protocol.meet_conflict(node, reason, now));
         if is_new == Some(true) {
-            tracing::warn!(%node, reason, "two live processes have one node id");
+            tracing::warn!(
+                %node,
+                reason,
+                advice = "stop one; if you started only one, revoke its certificate",
+                "two live processes have one node id"
+            );
         }
     }
 

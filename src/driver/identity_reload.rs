@@ -201,7 +201,11 @@ impl Driver {
 
     pub(super) fn report_failed_reload(&self, error: &Error) {
         lock(&self.settings).renewals.failed += 1;
-        tracing::warn!(error = %OneLine(&error), "identity reload failed; keeping the old identity");
+        tracing::warn!(
+            error = %OneLine(&error),
+            advice = "correct the files, and reload",
+            "identity reload failed; keeping the old identity"
+        );
         self.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
         #[cfg(feature = "authority")]
         self.enrolment.wake();

@@ -56,7 +56,13 @@ pub(super) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration, is_ahead: 
         "the clock of {peer} was {amount} {} that of {node}",
         if is_ahead { "ahead of" } else { "behind" }
     );
-    tracing::warn!(%node, %peer, fault, "the clocks of two nodes differ");
+    tracing::warn!(
+        %node,
+        %peer,
+        fault,
+        advice = "set the clock of the node that all others name, and do not restart it first",
+        "the clocks of two nodes differ"
+    );
 }
 
 pub(super) fn orders(node: &NodeId, news: &OrderNews) {
@@ -65,10 +71,23 @@ pub(super) fn orders(node: &NodeId, news: &OrderNews) {
             tracing::info!(%node, state_type, key = %OneLine(key), %writer, deleted, "an order was adopted");
         }
         OrderNews::Dropped(SyncableState { state_type, key, source_node: writer, .. }) => {
-            tracing::warn!(%node, %state_type, key = %OneLine(key), %writer, "an order without a valid signer was dropped");
+            tracing::warn!(
+                %node,
+                %state_type,
+                key = %OneLine(key),
+                %writer,
+                advice = "its writer was revoked or had no grant; if you want the order, give it again at an operator",
+                "an order without a valid signer was dropped"
+            );
         }
         OrderNews::Withheld(peer) => {
-            tracing::warn!(%node, %peer, "a peer holds orders that this node must refuse, and does not count for its sync");
+            tracing::warn!(
+                %node,
+                %peer,
+                advice = "if this node stays unsynced, check its clock; then start an operator, and run `phalanx roles` \
+                          there",
+                "a peer holds orders that this node must refuse, and does not count for its sync"
+            );
         }
     }
 }

@@ -535,7 +535,11 @@ impl Driver {
                     && leaving.saving.is_restored.load(SeqCst)
                     && let Err(error) = state_file::write(Arc::clone(&leaving), file.clone()).await
                 {
-                    tracing::warn!(fault = file.fault(&error), "stopping without saving the state file");
+                    tracing::warn!(
+                        fault = file.fault(&error),
+                        advice = "check the free space and the permissions of state-dir",
+                        "stopping without saving the state file"
+                    );
                 }
             };
             tokio::join!(leaving.leave(), write);
@@ -553,7 +557,11 @@ impl Driver {
             driver.end(run_id);
         });
         if let Err(error) = thread {
-            tracing::warn!(error = %OneLine(&error), "no thread for a graceful stop; stopping without a leave");
+            tracing::warn!(
+                error = %OneLine(&error),
+                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                "no thread for a graceful stop; stopping without a leave"
+            );
             self.end(run_id);
         }
     }

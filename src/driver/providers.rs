@@ -134,7 +134,11 @@ impl Providers {
             removals.extend(worker.discard_records());
             if !worker.rest(end.saturating_duration_since(clock::monotonic())) {
                 let state_type = &worker.state_type;
-                tracing::warn!(%state_type, "a provider is still in a call; stopping without waiting for it");
+                tracing::warn!(
+                    %state_type,
+                    advice = "return from its calls within half a second, or expect it to outlive `stop`",
+                    "a provider is still in a call; stopping without waiting for it"
+                );
             }
         }
         removals
@@ -289,7 +293,12 @@ impl Worker {
 
     pub(super) fn start_thread(self: &Arc<Self>) {
         if let Err(error) = self.ensure_thread() {
-            tracing::warn!(error = %OneLine(&error), state_type = %self.state_type, "no thread for a provider; its records wait");
+            tracing::warn!(
+                error = %OneLine(&error),
+                state_type = %self.state_type,
+                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                "no thread for a provider; its records wait"
+            );
         }
     }
 
@@ -503,7 +512,11 @@ impl Worker {
         lock(&self.quarantine).set_aside(record);
         let SyncableState { state_type, key, source_node, version, .. } = record;
         tracing::warn!(
-            %state_type, key, %source_node, version,
+            %state_type,
+            key,
+            %source_node,
+            version,
+            advice = "fix the provider, or write the record again",
             "a record makes its provider panic; quarantined until its next write"
         );
         if let Some(driver) = self.driver.upgrade() {
@@ -573,7 +586,13 @@ impl Worker {
                 let times = lock(&self.rejections).note(clock::monotonic());
                 if let Some(times) = times {
                     let state_type = &self.state_type;
-                    tracing::warn!(%state_type, error = %OneLine(&error), times, "a provider offered invalid records");
+                    tracing::warn!(
+                        %state_type,
+                        error = %OneLine(&error),
+                        times,
+                        advice = "keep the keys and values of `sync_state` within their limits",
+                        "a provider offered invalid records"
+                    );
                 }
             }
         }

@@ -356,7 +356,11 @@ impl Running {
         if let Some(news) = self.crypto.take_news() {
             lines.push(move || match news {
                 Ok(()) => tracing::info!("the private key signs again"),
-                Err(error) => tracing::warn!(error = %OneLine(&error), "the private key refuses to sign"),
+                Err(error) => tracing::warn!(
+                    error = %OneLine(&error),
+                    advice = "check the signing device, and that the certificate matches its key",
+                    "the private key refuses to sign"
+                ),
             });
         }
         let next = core.protocol.poll_timeout();
@@ -651,10 +655,16 @@ impl Running {
             return;
         }
         if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread)).await.is_err() {
-            tracing::warn!("no peer acknowledged the leave; peers will detect it as a failure");
+            tracing::warn!(
+                advice = "check the network if this happens at every stop",
+                "no peer acknowledged the leave; peers will detect it as a failure"
+            );
         }
         if self.read(Protocol::oldest_to_sign).flatten().is_some() {
-            tracing::warn!("stopping with records that the key has not signed");
+            tracing::warn!(
+                advice = "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
+                "stopping with records that the key has not signed"
+            );
         }
         if let Some(transport) = self.transport() {
             transport.shutdown(CloseCode::LEFT, "left").await;
@@ -737,7 +747,10 @@ async fn await_marks(mut marks: mpsc::Receiver<()>) {
         // A blocking task keeps paused time from advancing while a provider's thread works.
         let _ = spawn_blocking(move || marks.blocking_recv()).await;
     } else if timeout(APPLY_MAX, marks.recv()).await.is_err() {
-        tracing::warn!("a provider has not applied the initial state within {APPLY_MAX:?}; continuing");
+        tracing::warn!(
+            advice = "look for locks or slow I/O in it; the records still follow",
+            "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
+        );
     }
 }
 

@@ -110,7 +110,11 @@ impl Driver {
             Ok(Some(with_lists)) => self.take_saved_lists(&with_lists),
             Err(error) => {
                 let fault = format!("{}: {error}", file.lists_path().display());
-                tracing::warn!(fault, "cannot use the saved revocation lists; peers will send them again");
+                tracing::warn!(
+                    fault,
+                    advice = "check the permissions of the file in state-dir",
+                    "cannot use the saved revocation lists; peers will send them again"
+                );
             }
         }
     }

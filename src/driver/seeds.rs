@@ -164,7 +164,13 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
             let is_logged = (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
             if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
                 let seed = seed.shown();
-                tracing::warn!(seed, error = %OneLine(&error), times, "cannot join through a seed; retrying");
+                tracing::warn!(
+                    seed,
+                    error = %OneLine(&error),
+                    times,
+                    advice = "check the address, the certificates, and that UDP is open both ways",
+                    "cannot join through a seed; retrying"
+                );
             }
         }
         let is_over = matches!(outcome, SeedOutcome::Known) || is_given_up;
@@ -183,7 +189,12 @@ async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
     let faults: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
     if faults != *logged {
         for fault in faults.iter().take(FAULTS_LOGGED) {
-            tracing::warn!(file = %shown::path(path), fault, "skipping an invalid line of the seeds file");
+            tracing::warn!(
+                file = %shown::path(path),
+                fault,
+                advice = "correct that line",
+                "skipping an invalid line of the seeds file"
+            );
         }
         *logged = faults;
     }
@@ -204,7 +215,12 @@ pub(super) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
             let origin = SeedOrigin::Seed(seed.clone());
             let outcome = try_seed(&run, &origin, &mut Met::new(), limits::HANDSHAKE).await;
             if let SeedOutcome::Failed(error) = &outcome {
-                tracing::warn!(seed = %shown(&seed), error = %OneLine(&error), "joining through an address failed");
+                tracing::warn!(
+                    seed = %shown(&seed),
+                    error = %OneLine(&error),
+                    advice = "check the address, the certificates, and that UDP is open both ways",
+                    "joining through an address failed"
+                );
             }
             matches!(outcome, SeedOutcome::Joined(_))
         });

@@ -234,7 +234,11 @@ impl SavedState {
         for slice in &self.slices {
             let taken = run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
             if let Some(Err(fault)) = taken {
-                tracing::warn!(fault = fault.0, "a part of the state file was written by another version");
+                tracing::warn!(
+                    fault = fault.0,
+                    advice = "nothing is lost, since peers supply that part",
+                    "a part of the state file was written by another version"
+                );
             }
         }
     }
@@ -392,7 +396,12 @@ impl Driver {
     }
 
     pub(super) fn report_state_file_fault(&self, fault: String) {
-        tracing::warn!(fault, "cannot use the state file");
+        tracing::warn!(
+            fault,
+            advice = "check the free space and the permissions of state-dir; an unreadable file is kept until you remove \
+                      it or restart the node",
+            "cannot use the state file"
+        );
         self.publish_own(EventKind::StateFileFault, EventData::Reason(fault));
     }
 }

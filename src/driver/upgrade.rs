@@ -94,7 +94,11 @@ impl Predecessor {
     /// Returns the process's buckets, if it has any.
     fn let_go(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.0, "serving") {
-            tracing::warn!(error = %OneLine(&error), "the previous process has exited or taken the node back");
+            tracing::warn!(
+                error = %OneLine(&error),
+                advice = "if both processes run, stop one",
+                "the previous process has exited or taken the node back"
+            );
             return None;
         }
         // macOS refuses this once the other end has closed, and the read then does not wait.
@@ -185,7 +189,11 @@ impl UpgradeSocket {
             match asked.and_then(|(user, stream)| Ok((user, stream.into_std()?))) {
                 Ok((user, stream)) if user == self.user || user == 0 => return stream,
                 Ok((user, _)) => {
-                    tracing::warn!(user, "another user's process asked for this node");
+                    tracing::warn!(
+                        user,
+                        advice = "run the new process as the same user",
+                        "another user's process asked for this node"
+                    );
                 }
                 Err(error) => {
                     tracing::debug!(error = %OneLine(&error), "the upgrade socket failed to accept; retrying");
@@ -213,7 +221,11 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
         // On a thread, because this task ends with the run.
         let thread = std::thread::Builder::new().name("phalanx-upgrade".into());
         if let Err(error) = thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on)) {
-            tracing::warn!(error = %OneLine(&error), "hand-over failed; this process keeps the node");
+            tracing::warn!(
+                error = %OneLine(&error),
+                advice = "read the new process's log, and start it again",
+                "hand-over failed; this process keeps the node"
+            );
         }
     }
 }
@@ -305,7 +317,11 @@ impl Driver {
                 }
             }
             Err(error) => {
-                tracing::warn!(error = %OneLine(&error), "hand-over failed; this process keeps the node");
+                tracing::warn!(
+                    error = %OneLine(&error),
+                    advice = "read the new process's log, and start it again",
+                    "hand-over failed; this process keeps the node"
+                );
                 self.take_back(run, socket);
             }
         }
@@ -373,7 +389,11 @@ impl Driver {
         let driver = Arc::clone(self);
         run.runtime.spawn(async move {
             if let Err(error) = driver.serve_until_asked(socket, Some(initial)).await {
-                tracing::error!(error = %OneLine(&error), "cannot resume after a failed hand-over; the node is stopped");
+                tracing::error!(
+                    error = %OneLine(&error),
+                    advice = "restart the program",
+                    "cannot resume after a failed hand-over; the node is stopped"
+                );
             }
         });
     }

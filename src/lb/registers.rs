@@ -117,7 +117,11 @@ impl Unreadable {
             let SyncableState { state_type, key, source_node, .. } = record.clone();
             lines.push(move || {
                 tracing::warn!(
-                    %state_type, key, %source_node, error = %OneLine(&error),
+                    %state_type,
+                    key,
+                    %source_node,
+                    error = %OneLine(&error),
+                    advice = "run the same version on all nodes",
                     "a value that this version cannot read is left out; further ones of this node are counted only"
                 );
             });

@@ -474,7 +474,11 @@ impl<H: TableLogic> Shared<H> {
     fn warn_once(&self, error: &Error) {
         let had_warned = self.has_warned.swap(true, SeqCst);
         if !had_warned {
-            tracing::warn!(error = %OneLine(error), "a table's records cannot be shared");
+            tracing::warn!(
+                error = %OneLine(error),
+                advice = "if all 256 types are taken, use fewer, and restart all nodes together",
+                "a table's records cannot be shared"
+            );
         }
     }
 

@@ -505,7 +505,17 @@ impl Shared {
         let refused = (!by_peer).then(|| remote.ip().to_canonical());
         let times = lock(&self.refusals).note((name, refused), clock::monotonic());
         if let Some(times) = times {
-            tracing::warn!(%remote, code, name, reason = closed.reason, by_peer, times, "connection refused");
+            tracing::warn!(
+                %remote,
+                code,
+                name,
+                reason = closed.reason,
+                by_peer,
+                times,
+                advice = "if the refused node is yours, check its CA, cluster name, zone and clock; otherwise close the \
+                          port to strangers",
+                "connection refused"
+            );
         }
     }
 }

@@ -102,7 +102,13 @@ impl Shared {
         let rtt_ms = conn.connection.rtt().as_millis();
         tracing::warn!(
             target: "phalanx::net",
-            %node, %peer, zone = conn.zone, bytes_per_second, rtt_ms, times,
+            %node,
+            %peer,
+            zone = conn.zone,
+            bytes_per_second,
+            rtt_ms,
+            times,
+            advice = "nothing is lost; if the link should carry more, look for loss or a rate limit at either end",
             "the link to a peer is slow; records are still arriving"
         );
     }

@@ -196,7 +196,11 @@ impl AsyncUdpSocket for ClosableSocket {
                 Err(error) => {
                     // quinn would end the endpoint, and with it every connection.
                     if self.errors.fetch_add(1, Relaxed) == 0 {
-                        tracing::warn!(error = %OneLine(&error), "the socket fails to receive; trying again every 10 ms");
+                        tracing::warn!(
+                            error = %OneLine(&error),
+                            advice = "check the memory and the network interfaces",
+                            "the socket fails to receive; trying again every 10 ms"
+                        );
                     }
                     let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
                     if sleep.as_mut().poll(cx).is_pending() {

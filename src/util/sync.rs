@@ -33,7 +33,13 @@ pub(crate) fn guarded<R>(what: &'static str, call: impl FnOnce() -> R) -> Option
             let said = said.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
             let times = lock(&PANICS).note((what, one_line(&said)), clock::monotonic());
             if let Some(times) = times {
-                tracing::warn!(target: "phalanx::sync", said, times, "{what} panicked; it is called again the next time");
+                tracing::warn!(
+                    target: "phalanx::sync",
+                    said,
+                    times,
+                    advice = "fix the panic; only that call was lost",
+                    "{what} panicked; it is called again the next time"
+                );
             }
             discard(payload);
             None

@@ -485,24 +485,20 @@ fn faults_in_api_tests(api: &str) -> Vec<String> {
     faults
 }
 
-/// Warnings and errors that the library or the agent logs and `docs/log.md` does not explain.
-fn faults_in_log_lines(source: &Source, page: &str) -> Vec<String> {
+/// Warnings of the library or the agent that do not say what to do.
+fn faults_in_warnings(source: &Source) -> Vec<String> {
+    // These pass on a remark about a setting or a file, which `doctor` prints too.
+    const PASSED_ON: [&str; 2] = ["tracing::warn!(\"{warning}\"", "tracing::warn!(\"{}\", OneLine(warning)"];
     let mut faults = Vec::new();
     if !source.path.starts_with("src/") {
         return faults;
     }
-    for (at, _) in
-        source.raw.match_indices("tracing::warn!(").chain(source.raw.match_indices("tracing::error!("))
-    {
-        let call = &source.raw[at..];
-        let text = call[..call.find(");").unwrap_or(call.len())].rsplit('"').nth(1).unwrap_or("");
-        let text = text.split("\\\n").map(str::trim_start).collect::<String>(); // one line, as it is logged
-        // What stands between braces is another each time.
-        let fixed = text.split('{').map(|part| part.rsplit('}').next().unwrap_or(part));
-        let said = fixed.max_by_key(|part| part.len()).unwrap_or("");
-        if !page.contains(said) {
-            let (path, line) = (&source.path, line_of(&source.raw, at));
-            faults.push(format!("{path}:{line}: docs/log.md does not say what to do about {said:?}"));
+    for (at, _) in source.raw.match_indices("tracing::warn!(") {
+        let rest = &source.raw[at..];
+        let call = &rest[..rest.find(");").unwrap_or(rest.len())];
+        if !call.contains("advice = \"") && !PASSED_ON.contains(&call) {
+            let line = line_of(&source.raw, at);
+            faults.push(format!("{}:{line}: add the field `advice`, which says what to do", source.path));
         }
     }
     faults
@@ -521,9 +517,8 @@ fn imports_go_one_way() {
 }
 
 #[test]
-fn what_is_logged_as_a_warning_is_explained_to_operators() {
-    let page = fs::read_to_string(root().join("docs/log.md")).unwrap();
-    none(&sources().iter().flat_map(|source| faults_in_log_lines(source, &page)).collect::<Vec<_>>());
+fn every_warning_says_what_to_do() {
+    none(&sources().iter().flat_map(faults_in_warnings).collect::<Vec<_>>());
 }
 
 #[test]
@@ -695,14 +690,11 @@ mod each_check_fires {
     }
 
     #[test]
-    fn on_a_warning_that_no_operator_can_look_up() {
-        let source = Source::new("src/a.rs", "tracing::warn!(%error, \"{what} broke\");");
-        assert_eq!(faults_in_log_lines(&source, "| `… broke` | mend it |"), [""; 0]);
-        assert!(faults_in_log_lines(&source, "")[0].contains("src/a.rs:1: docs/log.md"));
-        let agent = "tracing::warn!(\n    \"no {what}: \\\n     it broke\"\n);";
-        let source = Source::new("src/bin/phalanx/agent/a.rs", agent);
-        assert_eq!(faults_in_log_lines(&source, "| `no …: it broke` | mend it |"), [""; 0]);
-        assert_eq!(faults_in_log_lines(&source, "").len(), 1);
+    fn on_a_warning_without_advice() {
+        let advised = Source::new("src/a.rs", "tracing::warn!(advice = \"mend it\", \"it broke\");");
+        assert_eq!(faults_in_warnings(&advised), [""; 0]);
+        let bare = Source::new("src/a.rs", "tracing::warn!(%error, \"it broke\");");
+        assert!(faults_in_warnings(&bare)[0].contains("src/a.rs:1: add the field `advice`"));
     }
 
     #[test]

@@ -173,6 +173,8 @@ impl SourceFollower {
                 tracing::warn!(
                     backend,
                     open,
+                    advice = "raise drain-timeout if connections last longer; `phalanx balancers` shows a balancer that \
+                              cannot confirm",
                     "a source removes a backend whose drain has not ended within drain-timeout"
                 );
             }

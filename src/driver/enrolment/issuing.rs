@@ -148,7 +148,13 @@ impl Issuing {
         let due =
             if request.is_trial { None } else { lock(&self.refusals).note(is_final, clock::monotonic()) };
         if let Some(times) = due {
-            tracing::warn!(times, %remote, reason = %OneLine(&reason), "the issuer has refused a token or certificate");
+            tracing::warn!(
+                times,
+                %remote,
+                reason = %OneLine(&reason),
+                advice = "if a token was used already, and not by you, revoke its node",
+                "the issuer has refused a token or certificate"
+            );
         }
         EnrolAnswer { reason, is_final, ..EnrolAnswer::default() }
     }

@@ -276,7 +276,12 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     let zones: BTreeSet<_> = members.into_values().filter_map(|member| member.zone).collect();
     if !zones.is_empty() && !zones.contains(&zone) {
         let others = listed(&zones);
-        tracing::warn!(zone, others, "no other member has the zone of this node's token");
+        tracing::warn!(
+            zone,
+            others,
+            advice = "unless the zone is new, revoke the node, and give it a token with the right zone",
+            "no other member has the zone of this node's token"
+        );
     }
 }
 

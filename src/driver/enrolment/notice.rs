@@ -99,15 +99,26 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         if let Some(reason) = &notice.ending
             && now >= next_reminder
         {
-            tracing::warn!(reason, "the issuer must be renewed");
+            tracing::warn!(
+                reason,
+                advice = "run `phalanx issuer renew` at the CA",
+                "the issuer must be renewed"
+            );
             next_reminder = now + REMINDER;
         }
         for node in notice.absent.iter().filter(|node| !last.absent.contains(node)) {
-            tracing::warn!(%node, "a host has enrolled, but has not joined");
+            tracing::warn!(
+                %node,
+                advice = "start its agent and read its log; the cluster's UDP port must be open both ways",
+                "a host has enrolled, but has not joined"
+            );
         }
         let is_revoked = driver.is_revoked();
         if is_revoked && !was_revoked {
-            tracing::warn!("the issuer's node is revoked, so it enrols and renews nobody");
+            tracing::warn!(
+                advice = "stop it, or make a new issuer for its host",
+                "the issuer's node is revoked, so it enrols and renews nobody"
+            );
         }
         was_revoked = is_revoked;
         publish(&driver, &notice);

@@ -100,7 +100,13 @@ impl Schedule {
         let saving = Arc::clone(driver);
         if let Ok(Err(error)) = spawn_blocking(move || saving.save_certificate_and_contacts()).await {
             if let Some(times) = self.note_failure(driver, &error) {
-                tracing::warn!(times, error = %OneLine(&error), "the renewed certificate cannot be saved");
+                tracing::warn!(
+                    times,
+                    error = %OneLine(&error),
+                    advice = "let the node's user write to the folder of tls.cert; until then, a restart returns to the \
+                              old certificate",
+                    "the renewed certificate cannot be saved"
+                );
             }
             return self.back_off(CHECK_INTERVAL).min(left.unwrap_or(CHECK_INTERVAL));
         }
@@ -117,7 +123,12 @@ impl Schedule {
             return PAUSE;
         };
         if let Some(times) = self.note_failure(driver, &error) {
-            tracing::warn!(times, error = %OneLine(&error), "no issuer has renewed the certificate");
+            tracing::warn!(
+                times,
+                error = %OneLine(&error),
+                advice = "start an issuer, or open its UDP port; a node that it refuses needs a new token",
+                "no issuer has renewed the certificate"
+            );
         }
         let longest = if driver.why_useless(identity).is_some() { SHUT_OUT_PAUSE_MAX } else { PAUSE_MAX };
         self.back_off((identity.lifetime() / 20).clamp(PAUSE, longest))

@@ -283,7 +283,11 @@ impl Conntrack {
                 }
             }
             Handovers::Lagged(missed) => {
-                tracing::warn!(missed, "a callback for promoted flows is too slow; batches were dropped");
+                tracing::warn!(
+                    missed,
+                    advice = "do less in it, and read the rest with `Conntrack::all`",
+                    "a callback for promoted flows is too slow; batches were dropped"
+                );
             }
         }))
     }

@@ -57,7 +57,11 @@ impl MemoryFile {
             if let Err(error) = file.save()
                 && !had_failed
             {
-                tracing::warn!(error = %OneLine(&error), "the obeyed and held orders cannot be saved");
+                tracing::warn!(
+                    error = %OneLine(&error),
+                    advice = "let the node write to that directory, or a restart thaws it",
+                    "the obeyed and held orders cannot be saved"
+                );
             }
         })
     }

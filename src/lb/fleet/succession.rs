@@ -240,7 +240,12 @@ fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
 }
 
 fn warn_of_uncounted_requests(error: &io::Error) {
-    tracing::warn!(error = %OneLine(error), "drains do not wait for the requests of the replaced process");
+    tracing::warn!(
+        error = %OneLine(error),
+        advice = "give no drain until the old process has exited; the upgrade socket needs a writable folder, and a path \
+                  with room for 11 more bytes",
+        "drains do not wait for the requests of the replaced process"
+    );
 }
 
 #[cfg(test)]

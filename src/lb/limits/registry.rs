@@ -114,7 +114,11 @@ impl SeatRegistry {
             && !self.has_warned
         {
             self.has_warned = true;
-            tracing::warn!(error = %OneLine(&error), "a table's records cannot be shared");
+            tracing::warn!(
+                error = %OneLine(&error),
+                advice = "if all 256 types are taken, use fewer, and restart all nodes together",
+                "a table's records cannot be shared"
+            );
         }
     }
 

@@ -116,7 +116,11 @@ impl LimitService {
         let work = move || match Builder::new_current_thread().enable_time().build() {
             Ok(runtime) => runtime.block_on(worker.run()),
             Err(error) => {
-                tracing::warn!(error = %OneLine(&error), "no runtime for the limits; they are not shared");
+                tracing::warn!(
+                    error = %OneLine(&error),
+                    advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                    "no runtime for the limits; they are not shared"
+                );
             }
         };
         service.job =

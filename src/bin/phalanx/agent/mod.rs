@@ -148,7 +148,10 @@ fn restart() -> String {
 async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     let Start { options, settings, .. } = start;
     for warning in settings.warnings() {
-        tracing::warn!("check the configuration: {warning}");
+        tracing::warn!(
+            advice = "give the duration its unit, or correct the address",
+            "check the configuration: {warning}"
+        );
     }
     let mut signals = Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let config = read_config(&options.config, settings)?;

@@ -16,7 +16,12 @@ pub(super) fn systemd(state: &str) {
         return;
     };
     if let Err(error) = send(&address, state.as_bytes()) {
-        tracing::warn!(%error, ?address, "cannot notify the service manager");
+        tracing::warn!(
+            %error,
+            ?address,
+            advice = "let the agent write to NOTIFY_SOCKET",
+            "cannot notify the service manager"
+        );
     }
 }
 

@@ -11,7 +11,11 @@ pub(super) fn reload(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<
         Ok(outcome) => {
             tracing::info!(needs_restart = ?outcome.needs_restart, "the configuration was reloaded");
         }
-        Err(fault) => tracing::warn!(fault, "the reload failed; the configuration is unchanged"),
+        Err(fault) => tracing::warn!(
+            fault,
+            advice = "correct the file, and reload",
+            "the reload failed; the configuration is unchanged"
+        ),
     }
     reloaded
 }

@@ -353,7 +353,11 @@ impl Bridge {
         }
         let balancer = self.balancer.name();
         if let Some(fault) = &fault {
-            tracing::warn!(balancer, "{fault}");
+            tracing::warn!(
+                balancer,
+                advice = "`phalanx doctor` tries the balancer and its files; drains wait until the fault has ended",
+                "{fault}"
+            );
         } else {
             tracing::info!(balancer, "the balancer's fault has ended");
         }

@@ -69,7 +69,12 @@ impl Continuity {
     fn note_empty_cluster(&mut self) {
         if !self.was_empty {
             let marker = self.marker.display();
-            tracing::warn!(%marker, "the cluster lacks its backends and drains; the balancer stays as it is");
+            tracing::warn!(
+                %marker,
+                advice = "list all backends and repeat all drains in one script, or delete the marker to accept the empty \
+                          state; persist-state prevents this",
+                "the cluster lacks its backends and drains; the balancer stays as it is"
+            );
         }
         self.was_empty = true;
     }

@@ -132,7 +132,11 @@ impl CheckTls {
             if fault != loaded.logged
                 && let Some(fault) = &fault
             {
-                tracing::warn!(%fault, "cannot reload the TLS files of a check");
+                tracing::warn!(
+                    %fault,
+                    advice = "correct the file; checks go on with the previous files",
+                    "cannot reload the TLS files of a check"
+                );
             }
             loaded.looked_at = clock::now();
             loaded.logged = fault;

@@ -102,7 +102,12 @@ impl Limiter {
         let mut warned = lock(&self.warned);
         if warned.is_none_or(|at| now >= at + WARN_AGAIN) {
             *warned = Some(now);
-            tracing::warn!(?round_trip, ?wait, "a keeper of rate limits is too far for the wait");
+            tracing::warn!(
+                ?round_trip,
+                ?wait,
+                advice = "raise or remove limits-wait, and raise the balancer's timeout",
+                "a keeper of rate limits is too far for the wait"
+            );
         }
     }
 

@@ -160,10 +160,22 @@ impl SourceLog<'_> {
             tracing::info!(source, "the source answers again");
         }
         if renew_warning(&mut self.of_fault, fault.is_some()) {
-            tracing::warn!(source, fault, "a source fails; this agent leaves its backends as they are");
+            tracing::warn!(
+                source,
+                fault,
+                advice = "repair the name server or the command; `phalanx sources` shows whether another agent has taken \
+                          over",
+                "a source fails; this agent leaves its backends as they are"
+            );
         }
         if renew_warning(&mut self.of_trouble, !trouble.is_empty()) {
-            tracing::warn!(source, reason = trouble, "the list differs from a source");
+            tracing::warn!(
+                source,
+                reason = trouble,
+                advice = "the floor keeps a backend that has gone, another writer has its name, or the list is full; see \
+                          docs/backends.md",
+                "the list differs from a source"
+            );
         }
         match (self.claim, claim) {
             (None, Some(_)) => tracing::info!(source, "this agent now writes the source's backends"),

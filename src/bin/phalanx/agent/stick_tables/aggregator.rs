@@ -185,7 +185,11 @@ impl Shared {
         }
         if self.table.is_full() && !self.was_full {
             self.was_full = true;
-            tracing::warn!(table = self.table.layout().name, "a stick table has reached max-keys");
+            tracing::warn!(
+                table = self.table.layout().name,
+                advice = "raise max-keys, or the oldest entries leave the sums",
+                "a stick table has reached max-keys"
+            );
         }
     }
 
@@ -196,7 +200,11 @@ impl Shared {
             match self.sessions.len() {
                 0 => self.table.clear(now),
                 1 => {}
-                _ => tracing::warn!(balancer, "several HAProxies have the same localpeer"),
+                _ => tracing::warn!(
+                    balancer,
+                    advice = "rename one; only the newest counts",
+                    "several HAProxies have the same localpeer"
+                ),
             }
         }
     }
@@ -208,7 +216,12 @@ fn report_tables(session: &PeerSession) {
         if session.layouts().any(|layout| layout.takes_sums_of(source)) {
             tracing::info!(balancer, table = source.name, "a stick table is summed");
         } else {
-            tracing::warn!(balancer, table = source.name, "a stick table has no table for its sums");
+            tracing::warn!(
+                balancer,
+                table = source.name,
+                advice = "declare NAME_fleet or NAME_others, with equal type and len",
+                "a stick table has no table for its sums"
+            );
         }
     }
 }

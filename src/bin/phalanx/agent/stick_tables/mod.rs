@@ -152,7 +152,11 @@ impl StickTables {
                 Some(closed) = connections.join_next() => {
                     // Each kind of fault is logged once: a client can repeat a fault at will.
                     if let Ok(Some(fault)) = closed && !logged.contains(&fault) {
-                        tracing::warn!(%fault, "a connection to [haproxy-peer] was refused");
+                        tracing::warn!(
+                            %fault,
+                            advice = "check HAProxy's peers section; each kind of fault is logged once",
+                            "a connection to [haproxy-peer] was refused"
+                        );
                         logged.push(fault);
                     }
                 }

@@ -149,8 +149,8 @@ impl Site {
                         let at = self.address;
                         tracing::warn!(
                             %error,
-                            "no {what}: cannot listen on {at}; the node keeps running and retries every {TRY_AGAIN:?}. \
-                             Free the port, or choose another"
+                            advice = "free the port, or choose another",
+                            "no {what}: cannot listen on {at}; the node keeps running and retries every {TRY_AGAIN:?}"
                         );
                     }
                 }

@@ -358,7 +358,11 @@ impl HaProxy {
             };
             for error in answer.lines() {
                 if !error.is_empty() && !CONFIRMATIONS.iter().any(|text| error.contains(text)) {
-                    tracing::warn!(%socket, "HAProxy says: {error}");
+                    tracing::warn!(
+                        %socket,
+                        advice = "change HAProxy's configuration, or the backend's entry",
+                        "HAProxy says: {error}"
+                    );
                     first.get_or_insert_with(|| error.to_owned());
                 }
             }
