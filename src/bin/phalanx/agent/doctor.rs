@@ -1,4 +1,6 @@
 //! The agent's part of `phalanx doctor`: tries what the agent will do, and changes nothing.
+//!
+//! It runs neither a template's `check` nor its `command`. Each warning says what would be lost.
 
 use std::path::Path;
 

@@ -1,4 +1,7 @@
 //! Writes the files that are generated for other programs, and detects and backs up manual edits.
+//!
+//! A replaced file keeps its mode, its access control list and other attributes, and a symbolic link to it. It keeps its
+//! owner and group as far as the agent's user may set them. Another hard link keeps the old contents.
 
 use std::{
     fs,

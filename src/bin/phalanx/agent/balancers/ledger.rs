@@ -1,4 +1,7 @@
 //! Assigns each connection to every backend that a balancer's processes may know at its address. Does no I/O.
+//!
+//! The addresses that a balancer's processes may still use are saved in `.NAME.phalanx-addresses`, so that a restarted agent
+//! counts their connections too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,7 @@
 //! Checks one backend at every interval, and blames it only for trouble that is its own.
+//!
+//! The node's own faults are a name that has never resolved, a lack of file descriptors or ports, and a missing route. The
+//! checker then reports no result, and another agent takes over.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,6 @@
 //! Runs one TCP, HTTP or gRPC health check. Error texts are stable, so that a repeated failure is not a change.
+//!
+//! An HTTP check uses HTTP/1.1 and follows no redirect. A gRPC check passes only on `SERVING`.
 
 use std::{io, net::SocketAddr, ops::RangeInclusive, time::Duration};
 

@@ -1,4 +1,8 @@
 //! The TLS of checks: its settings, and its files, which are read again when they change. It shares nothing with the cluster's.
+//!
+//! Checks use TLS 1.2 or 1.3. An unusable file or an expired client certificate keeps the agent from starting. If a renewed
+//! file is unusable, the agent warns and keeps the previous one. If the client certificate expires later, the checks report
+//! no result.
 
 use std::{
     fmt, fs,

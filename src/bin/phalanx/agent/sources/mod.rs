@@ -1,4 +1,6 @@
 //! Runs the `[[source]]` tables: asks DNS or a command at intervals, and lets the elected agent follow the answer.
+//!
+//! An error is never an empty list: the agent then changes nothing, and lets another agent take over.
 
 mod command;
 mod output;

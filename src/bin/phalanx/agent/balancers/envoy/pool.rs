@@ -2,6 +2,8 @@
 //!
 //! The file has only endpoints that take requests, because Envoy's panic mode and its session cookies reach all others
 //! too. The exception is an endpoint whose requests only Envoy can count: it stays as `DRAINING` until its last one ends.
+//!
+//! The fleet's verdicts remove an endpoint only if another would be left.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 

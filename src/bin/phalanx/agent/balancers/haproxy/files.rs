@@ -3,6 +3,14 @@
 //!
 //! A row of the state file overrides the configuration. So a server has a row only if it must start in another state than
 //! its line gives it, and the row omits the optional fields: `ssl`, and the addresses of checks.
+//!
+//! A server that fails HAProxy's own checks has a row only if another server of its section is up, and its configured line is
+//! known and unchanged. That row is removed when HAProxy or the agent stops. The fleet's verdicts are never written, because
+//! they must end with the agent. A deleted state file is written again.
+//!
+//! Under `zero-warning` or `-dW`, HAProxy does not start if a row makes it warn. There is then no row for a failed check,
+//! none that enables a `disabled` server, and `maint` stands in place of `drain`. An unreadable configuration also gets
+//! `maint`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

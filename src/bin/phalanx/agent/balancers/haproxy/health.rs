@@ -1,5 +1,12 @@
 //! Decides which health results apply to HAProxy's servers. Health belongs to a service, which is an address in a
 //! section; a server's name may mean another service in each section, and at each balancer.
+//!
+//! A result is shared under the backend's name if the server is the one in the shared list, or if only one section checks a
+//! server of that name. Any other is shared as `service:SECTION/ADDRESS`, and affects only servers with that section and
+//! address.
+//!
+//! A verdict puts a server into `maint`. If HAProxy checks the server too, it gets `drain` instead, so that those checks go
+//! on.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,8 @@
 //!
 //! A backend belongs in the slot that the fleet's table gives it. It gets there, and to a new address, by moving to a free
 //! slot: HAProxy 2.6 reuses the busy connections of a server whose address has changed.
+//!
+//! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host name ends in `.invalid`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,5 +1,8 @@
 //! Decides when a draining server is closed. HAProxy's state `drain` still lets sticky clients through, so a server that
 //! may have some goes to `maint` once they have stayed away.
+//!
+//! If the running configuration cannot be read, every server with a cookie counts as sticky, and all servers do if HAProxy
+//! has a stick table. Where maintenance may end connections, it also waits until the server and those that track it are idle.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

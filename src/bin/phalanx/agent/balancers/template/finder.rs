@@ -1,4 +1,8 @@
 //! Finds the processes of the program that reads a generated file, and their connections. Blocks, and changes nothing.
+//!
+//! Several instances of one program are told apart by `pid-file`. nginx needs none if the agent can read which instance
+//! includes the target. Only nginx's old workers are recognised; those of another program hold a drain only while they have a
+//! connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,6 @@
 //! Learns from trial renderings what a template does with a backend: whether it heeds a drain, and which addresses it has.
+//!
+//! If a template names a backend that is not in the shared list, its address is taken from the lines that a drain changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,6 +2,10 @@
 //!
 //! phalanx sets a value once and reverts only values that it set. A manual change stays, and is shown as a
 //! difference: see [`StateOwner`].
+//!
+//! If the fleet wants the state of a manual change at a restart, the agent treats that change as its own from then on. A
+//! server from `add server` gets its order back at once. Removing an entry from the shared list restores the configured
+//! weight and address.
 
 use std::{
     fmt,
