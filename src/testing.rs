@@ -66,6 +66,9 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 ///
 /// Until it is dropped, every node that starts on its thread is on its network, and has no real socket.
 ///
+/// Attach [tables](crate::lb) inside the test, so that they follow simulated time. Subscribers run on their own threads, so
+/// wait for them with [`until`](Self::until).
+///
 /// The wall clock is the machine's and barely advances during a test. All nodes therefore look freshly started, and
 /// compare their state more often than they later would.
 pub struct TestCluster {

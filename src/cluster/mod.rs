@@ -86,6 +86,9 @@ impl Cluster {
     /// again: it keeps its subscriptions, providers and tags, and fetches the state from its peers. Dropping the future
     /// cancels the start, and frees the port at once.
     ///
+    /// The runtime must keep running. One with a single thread runs only within `block_on`, and peers declare the node dead
+    /// once that has returned.
+    ///
     /// # Errors
     /// [`Error::NoRuntime`] outside a tokio runtime with I/O and timers; [`Error::Bind`]; [`Error::Identity`] if the
     /// certificate is not currently valid; [`Error::DuplicateNodeId`] if a seed knows a live process with this id;
@@ -109,6 +112,8 @@ impl Cluster {
     ///
     /// If both processes have a [`Fleet`](crate::lb::Fleet), the old one goes on obeying drains, and they wait for its
     /// open requests. For that it listens at `socket` with the suffix `.old-` and six digits.
+    /// It learns of no other change, so it keeps its last list and verdicts. If it does not count its requests, drains wait
+    /// until it calls `stop`. A process of 0.1.1 or earlier takes no part in this.
     ///
     /// # Errors
     /// The errors of [`start`](Self::start); [`Error::System`] if the socket cannot be opened or the old process

@@ -40,6 +40,7 @@ const OWN_POOLS_MAX: usize = 16;
 /// An entry of the shared backend list. For a missing field, each balancer keeps its configured value.
 ///
 /// The record is a map of these fields, or a string with only the address: `phalanx set backend web-4 10.0.0.4:80`.
+/// The list ignores a record that it cannot read. If only `other_pools` or `labels` is invalid, it ignores that field.
 ///
 /// # Examples
 /// ```
@@ -317,6 +318,8 @@ impl Backends {
     }
 
     /// Adds or replaces a backend.
+    ///
+    /// This replaces the whole entry, whereas commands change single fields and merge.
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 479 bytes; [`Error::InvalidReport`] if the

@@ -430,6 +430,7 @@ impl HealthTable {
     /// Reports the result of a check; call it after every check. A new status replaces this node's previous report
     /// after [`HealthRules::rise`] or [`fall`](HealthRules::fall) consecutive checks. An unchanged result is not
     /// written, and does not update [`Health::last_check`]. A different reason counts as a change.
+    /// So keep durations and other changing text out of the reason, or every check is written.
     ///
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`] if the

@@ -38,6 +38,36 @@
 //! ([`Conntrack`]).
 //!
 //! A value that a table cannot decode is skipped, counted, logged once per source node, and still replicated unchanged.
+//!
+//! The tables expect every node to take part: they give it checks, and drains wait for it. A node without tables therefore
+//! needs the tag [`ONLOOKER`].
+//!
+//! # Which reports count
+//!
+//! The fate of a node's report depends on how that node went.
+//!
+//! | report | while the node runs | after it leaves or restarts | after it hangs, is cut off or dies | when it returns |
+//! |---|---|---|---|---|
+//! | **A health check** | counts in its zone | counts until others have checked, for a minute at most | as after a restart | counts once the node has checked again |
+//! | **An open circuit** | is open in its zone until its period ends | stays open until its period ends | stays open until its period ends, or the node is forgotten | nothing changes |
+//! | **Connections to a draining backend** | hold up the drain | hold it up [for a minute](DrainRules::absence), if the program had requests open or an external balancer still runs | hold it up for a minute, or until the node is forgotten | hold it up again |
+//! | **Tracked connections** | are its own, unless another balancer gets the packets and calls [`Conntrack::insert`] | pass to the others | pass at once to a balancer that gets their packets. The rest pass on when the node is declared dead | stay with their new owners |
+//! | **Its part of a counter** | counts | does not count | counts until the node is declared dead | counts again |
+//!
+//! Three situations change these rules:
+//!
+//! - **The node is isolated.** A node that loses over half of the members at once may itself be cut off. For a minute it
+//!   treats them as alive: its drains wait for them, and it takes over only the connections whose packets it gets. Then it
+//!   goes on without them. It keeps all its state, and a balancer should keep its backends too. The last node alive is
+//!   isolated as well. The isolation ends when half of the members are back, or the missing ones are forgotten. Until then
+//!   [`Cluster::view`](crate::Cluster::view) returns `Isolated`.
+//! - **A whole zone is unreachable.** Its nodes stay suspect for `dead-node-reclaim-ms`. Their parts of counters still count.
+//!   So do their checks of backends that no other balancer checks.
+//! - **The node is stopped, or not synced yet.** Its tables keep their last view. They are up to date once
+//!   [`wait_synced`](crate::Cluster::wait_synced) returns. After a stop of 5 s or more, the balancer must repeat its checks.
+//!
+//! A program that restarts behind a partition without [`persist-state`](crate::Config::persist_state) knows no earlier drain
+//! until the partition ends.
 
 pub(crate) mod backends;
 mod check;

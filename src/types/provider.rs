@@ -98,6 +98,7 @@ pub trait StateProvider: Send + Sync + 'static {
     ///
     /// Keep each record's version and timestamp when you store it. An [old record](crate::Cluster::broadcast_many) that
     /// was deleted while this node was off is then not written again, and the provider receives its removal.
+    /// A node that finds no peer founds a cluster and writes all old records, so give each node another as a seed.
     fn sync_state(&self) -> Vec<SyncableState>;
 
     /// Returns the version of each of this node's keys. Called before each push-pull: while the digest is unchanged and
@@ -117,6 +118,7 @@ pub trait StateProvider: Send + Sync + 'static {
     ///
     /// An operator's writes through this node's control socket count as another node's. After a restart that syncs with a
     /// peer, a record that has vanished meanwhile is delivered as removed.
+    /// A node that finds no peer delivers no such removal, since the provider may have the last copy.
     ///
     /// The program's own writes are delivered in three cases only: at registration, if newer than in
     /// [`state_digest`](Self::state_digest); after a restart, if an earlier run wrote them; and if an older version was

@@ -142,6 +142,8 @@ impl Publishable for Handovers {
 /// Flows are sent after all other state, at about 75 bytes each over IPv4. A cheap handle; the table is detached when
 /// the last clone is dropped.
 ///
+/// Flows make up most records by far. If losing them with their node is acceptable, set `sync-conntrack = false` on all nodes.
+///
 /// # Examples
 /// ```
 /// use phalanx::lb::{Conntrack, Flow, FlowKey};
@@ -217,6 +219,7 @@ impl Conntrack {
 
     /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false` and does nothing if
     /// the flow is unknown or another live node carries it.
+    /// If its packets now come here, call [`insert`](Self::insert) to take it over.
     #[expect(clippy::must_use_candidate, reason = "a flow that has passed on needs no update")]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
         let count = |flow: &mut Flow| flow.count_packets(packets, bytes);

@@ -38,6 +38,10 @@ const REST_MIN: Duration = Duration::from_secs(1);
 
 /// An order to drain a target.
 ///
+/// An operator can write one by hand:
+/// `phalanx --json set drain web-1 '{"proxy_name":"web","who":"alice","why":"kernel update"}'`. `phalanx remove drain web-1`
+/// ends an order, even if a program gave it.
+///
 /// # Examples
 /// ```
 /// use std::time::Duration;

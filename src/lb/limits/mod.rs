@@ -1,4 +1,14 @@
 //! Rate and concurrency limits for the whole fleet. [`keeper`] and [`escrow`] have the protocols, and [`service`] runs them.
+//!
+//! Tests in `tests/api/tables/limits` hold the bounds that [`Limits`] states:
+//!
+//! - A small limit: `requests_that_wait_get_exactly_the_burst_wherever_they_arrive`.
+//! - A large limit, of whose remainder each of n nodes allows 1/4n without waiting:
+//!   `checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_at_most`.
+//! - A late answer: `a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_its_retry_if_strict`.
+//! - A dead keeper or deputy: `each_crash_halves_what_is_left_until_the_node_returns`.
+//! - A partition: `the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one`.
+//! - The loss of both: `a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten`.
 
 mod charge;
 mod clock;
@@ -82,6 +92,24 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// requests of one key wait and others do not, those that do not may be ahead by their node's share, which is repaid.
 ///
 /// A node that starts alone behind a partition is a fleet of its own, and so is a side that grows to the size of the whole.
+/// After a partition, a fair limit keeps the higher count of the sides, and a strict one their sum. If the key's keeper died
+/// before the partition, a strict limit also keeps only the higher count.
+///
+/// The bound on keys is 3 million for all limits of a node together. Buckets are not stored, so a stop of all nodes refills
+/// them. The first node of a cluster denies strict requests until it is synced, which takes 3 s, also after its upgrade.
+///
+/// A dead node is replaced when the fleet is as large as before, under any names. If a fleet shrinks because nodes are killed,
+/// forget them, or some strict keys stay at half their limit. A dead keeper changes nothing for a fair limit once a request
+/// has waited 0.4 s for it.
+///
+/// Where sites meet at a hub, the hub's nodes keep all keys if they serve limits. A hub of one node has its deputies in the
+/// spokes. If the hub serves no limits, spokes that cannot reach each other allow a fair limit each, and deny the strict keys
+/// that another spoke keeps.
+///
+/// While the fleet has a node of 0.1.1, a strict key that has half of its limit is charged twice for each request. While a
+/// node that serves limits is too old to know keepers, each of n nodes owns 1/n of every limit and borrows more. A restart
+/// then refills that node's share, and each node may be one request ahead of a small fair limit. When the last such node has
+/// gone, a client can get one more burst at most.
 ///
 /// Leases have no keeper. Each node owns 1/n of a concurrency limit and borrows more, for 16,384 keys at a time, or
 /// 131,072 / n in a fleet of over 8. A fair lease that does not wait may be one ahead at each node. A dead node's fair leases

@@ -50,6 +50,8 @@ impl Fleet {
 ///
 /// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first, unless the second has
 /// fewer open requests for its weight and its last request succeeded.
+/// So a slow backend gets less, and one that fails at once gets no more than its share. There are no latency averages, no
+/// hashing and no slow start.
 ///
 /// - A drain waits for every pick that it does not prevent.
 /// - A removed backend gets no further pick.
@@ -60,6 +62,7 @@ impl Fleet {
 ///   [`backend_networks`](super::FleetRules::backend_networks). A backend has one address at a time.
 ///
 /// A cheap handle, which keeps its [`Fleet`] attached. It works with [`enabled = false`](crate::Config::enabled) too.
+/// There are no drains then; set an entry's [`disabled`](super::Backend::disabled) instead.
 ///
 /// # Examples
 /// ```

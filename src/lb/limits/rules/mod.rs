@@ -306,6 +306,9 @@ impl LimitRules {
     /// The rules that an agent applies to `key`: those of the most specific pattern, and all shared ones that match.
     ///
     /// They include [dry runs](LimitRule::dry_run), whose denials the caller must ignore. A dry run displaces no other rule.
+    ///
+    /// A network counts as the text of its whole octets, so the narrower one is more specific. In a tie a pattern without
+    /// wildcards wins, and then that of the first rule by name.
     #[must_use]
     pub fn applying(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
         applying(read(&self.index).matching(key.as_ref()))

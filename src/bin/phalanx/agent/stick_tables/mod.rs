@@ -3,6 +3,9 @@
 //! `NAME_others` gets the sums without HAProxy's own counts. A rule that adds it to `NAME` sees its own requests at once,
 //! whereas a flood passes a rule on `NAME_fleet` until the next sum arrives.
 //!
+//! When an agent dies, its counts leave the other balancers' sums. HAProxy does not send `clear table`, so the sums keep those
+//! counts until they change or expire.
+//!
 //! ```text
 //! HAProxy → session → local table → pages → (cluster) → replicas → sum → session → HAProxy
 //! ```

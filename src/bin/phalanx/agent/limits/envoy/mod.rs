@@ -1,4 +1,8 @@
 //! Envoy's rate limit service, `envoy.service.ratelimit.v3`: each descriptor of a request is one key.
+//!
+//! `hits_addend` is a key's cost, and negative hits are refunds. With `apply_on_stream_done`, Envoy reports a cost once the
+//! request is over, and ignores the answer. That call looks like any other, so only a rule with debt charges it if it is
+//! denied.
 
 mod request;
 
