@@ -172,7 +172,10 @@ fn what_is_wrong_with_the_arguments_is_said() {
     for (arguments, says) in [
         ("ca init Edge --dir x", "cluster name \"Edge\": 'E' is not allowed"),
         ("node issue a/b --out x", "node id \"a/b\""),
-        ("node issue a --out x --dir none", "cannot read none/ca.pem"),
+        (
+            "node issue a --out x --dir none",
+            "there is no none/ca.pem; name the authority's directory with --dir",
+        ),
         ("node sign none.csr --id a --out x", "cannot read none.csr"),
         ("node renew a --out x", "node a: this authority has no record of a certificate for it; issue one"),
         ("node revoke a", "node a: this authority has no record of a certificate for it; check the id"),

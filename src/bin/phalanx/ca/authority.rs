@@ -1,10 +1,13 @@
-//! The commands `ca init`, `ca allow-issuers` and `crl publish`.
+//! The commands `ca init`, `ca allow-issuers` and `crl publish`, and the loading of the authority for all commands.
 
 use std::path::Path;
 
-use phalanx::{Authority, Inspected};
+use phalanx::{Authority, Error, Inspected};
 
-use crate::report::{Failure, Report, dir_option, shell, utc};
+use crate::{
+    report::{Failure, Report, dir_option, shell, utc},
+    shown,
+};
 
 pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
     if dir.join("ca.pem").exists() || dir.join("ca.key").exists() {
@@ -28,7 +31,7 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
 }
 
 pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
-    let mut authority = Authority::load(dir)?;
+    let mut authority = load(dir)?;
     let changed = authority.allow_issuers()?;
     let ca = shell(&dir.join("ca.pem"));
     authority.write_to(dir)?;
@@ -47,7 +50,7 @@ pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
 }
 
 pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Report, Failure> {
-    let authority = Authority::load(dir)?;
+    let authority = load(dir)?;
     authority.refresh_crl()?;
     // Stored first, so that a CRL number that nodes have seen is never reused.
     authority.write_to(dir)?;
@@ -78,4 +81,20 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         ))
         .field("file", out.display().to_string())
         .field("lists", lists))
+}
+
+/// Loads the authority. If the directory holds none, the failure names `--dir`.
+pub(super) fn load(dir: &Path) -> Result<Authority, Failure> {
+    let error = match Authority::load(dir) {
+        Ok(authority) => return Ok(authority),
+        Err(error @ Error::File { .. }) => error,
+        Err(error) => return Err(error.into()),
+    };
+    // A node's directory has a ca.pem too, but no ca.key.
+    let is_missing = |name: &&str| matches!(dir.join(name).try_exists(), Ok(false));
+    let Some(missing) = ["ca.pem", "ca.key"].into_iter().find(is_missing) else { return Err(error.into()) };
+    Err(Failure::new(format!(
+        "there is no {}; name the authority's directory with --dir DIR, or create an authority with phalanx ca init",
+        shown::path(&dir.join(missing))
+    )))
 }

@@ -6,6 +6,7 @@ use phalanx::{Authority, Grants, Identity, Issuer, IssuerInfo, NodeId, Standing,
 use serde_json::{Value, json};
 
 use super::{
+    authority,
     enrol::{NODE_SETTINGS, write_new},
     grants::{OperatorsBefore, adoption, suffix},
     node::refuse_foreign_key,
@@ -28,7 +29,7 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
             taken.display()
         )));
     }
-    let authority = Authority::load(&home.dir)?;
+    let authority = authority::load(&home.dir)?;
     let validity = Validity::days(new.days);
     let seeds = if new.seed.is_empty() { agents_of_others(&authority, name) } else { new.seed.clone() };
     let grants = new.grant.iter().cloned().collect();
@@ -61,7 +62,7 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
 }
 
 pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Report, Failure> {
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let newest =
         authority.issuers().into_iter().rfind(|it| it.name == name && it.standing != Standing::Revoked);
     let Some(old) = newest else {
@@ -186,7 +187,7 @@ fn settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> String {
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let issuers = authority.issuers();
     Ok(Report::new(format!("{} on record for cluster {}", issuers.len(), authority.cluster_name()))
         .lines(issuers.iter().map(line))
@@ -195,7 +196,7 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
 
 pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure> {
     let dir = &revoking.home.dir;
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
     let is_meant = |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
     let meant = || authority.issuers().into_iter().filter(is_meant).collect::<Vec<_>>();

@@ -7,7 +7,10 @@ use phalanx::{
 };
 use serde_json::{Value, json};
 
-use super::grants::{OperatorsBefore, adoption, suffix};
+use super::{
+    authority,
+    grants::{OperatorsBefore, adoption, suffix},
+};
 use crate::{
     options::{Revoking, Terms},
     report::{Failure, Report, dir_option, shell, utc},
@@ -15,7 +18,7 @@ use crate::{
 
 pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let in_force = |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
     if let Some(leaf) = authority.issued().iter().find(|leaf| in_force(leaf)) {
         let serial = &leaf.serial;
@@ -80,7 +83,7 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
 
 pub(crate) fn sign(dir: &Path, csr: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let validity = agree(&authority, &id, terms)?;
     // A directory without a key is no node's own, and may serve one request after another.
     if out.join("key.pem").exists() {
@@ -123,7 +126,7 @@ pub(crate) fn renew(
     keep_key: bool,
 ) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let validity = agree(&authority, &id, terms)?;
     refuse_foreign_key(out, &id)?;
     let leaf = if keep_key {
@@ -151,7 +154,7 @@ pub(crate) fn revoke(
     force: bool,
 ) -> Result<Report, Failure> {
     let dir = &revoking.home.dir;
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
     let enrolled = match (what, cert) {
         (Some(what), None) => enrolled_id(&authority, what, force),
@@ -232,7 +235,7 @@ fn looks_like_serial(text: &str) -> bool {
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let issued = authority.issued();
     let count = issued.len();
     let mut report = Report::new(format!("{count} on record for cluster {}", authority.cluster_name()));

@@ -5,6 +5,7 @@ use std::path::Path;
 use phalanx::{Authority, NodeId, Rotation, Shown, Standing, Waiting};
 use serde_json::{Value, json};
 
+use super::authority;
 use crate::{
     ca::{ask, token},
     options::Seen,
@@ -12,7 +13,7 @@ use crate::{
 };
 
 pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
-    let mut authority = Authority::load(dir)?;
+    let mut authority = authority::load(dir)?;
     authority.begin_rotation()?;
     authority.write_to(dir)?;
     let bundle = dir.join("ca.pem");
@@ -36,7 +37,7 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
 }
 
 pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let shown = shown(seen)?;
     let Some(rotation) = authority.rotation(&shown) else {
         return Ok(Report::new("no rotation is under way")
@@ -53,7 +54,7 @@ pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
 }
 
 pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
-    let mut authority = Authority::load(dir)?;
+    let mut authority = authority::load(dir)?;
     let shown = shown(seen)?;
     if let Some(rotation) = authority.rotation(&shown)
         && !rotation.waiting.is_empty()

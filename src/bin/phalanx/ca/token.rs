@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, path::Path};
 use phalanx::{Authority, NodeId, Standing, TokenInfo, TokenTerms};
 use serde_json::{Value, json};
 
-use super::grants::{OperatorsBefore, adoption, suffix};
+use super::{
+    authority,
+    grants::{OperatorsBefore, adoption, suffix},
+};
 use crate::{
     options::{Revoking, TokenCommand, TokenOptions},
     report::{Failure, Report, dir_option, utc},
@@ -34,7 +37,7 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
         terms = terms.at_issuer(issuer);
     }
     let terms = terms.with_grants(options.grant.iter().cloned().collect());
-    let authority = Authority::load(&options.home.dir)?;
+    let authority = authority::load(&options.home.dir)?;
     let doubt = options.zone.as_deref().and_then(|zone| unknown_zone(&authority, zone));
     let token = authority.create_token(&terms)?;
     authority.write_to(&options.home.dir)?; // on record before anybody has it, so that it can be revoked
@@ -85,7 +88,7 @@ pub(super) fn ending(authority: &Authority, heading: &str, ends: impl Fn(&TokenI
 }
 
 fn list(dir: &Path) -> Result<Report, Failure> {
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let tokens = authority.tokens();
     Ok(Report::new(format!("{} on record for cluster {}", tokens.len(), authority.cluster_name()))
         .lines(tokens.iter().map(line))
@@ -94,7 +97,7 @@ fn list(dir: &Path) -> Result<Report, Failure> {
 
 fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, Failure> {
     let dir = &revoking.home.dir;
-    let authority = Authority::load(dir)?;
+    let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
     let named = authority.tokens().into_iter().filter(|token| token.name.as_str() == what);
     let mut serials: Vec<_> = named.map(|token| token.serial).collect();
