@@ -237,6 +237,37 @@ pub struct ForEach<T> {
     /// The node is in sync with its cluster.
     #[serde(default = "yes")]
     pub current: bool,
+    #[serde(default, skip_serializing_if = "IgnoringNodes::is_empty")]
+    pub ignored_by: IgnoringNodes,
+}
+
+/// The nodes whose balancers follow no new order.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct IgnoringNodes {
+    pub observing: BTreeSet<NodeId>,
+    pub frozen: BTreeSet<NodeId>,
+}
+
+impl IgnoringNodes {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.observing.is_empty() && self.frozen.is_empty()
+    }
+
+    /// Says in one sentence for each cause where an order has no effect.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let causes = [(&self.observing, "only observe"), (&self.frozen, "are frozen")];
+        let present = causes.into_iter().filter(|(nodes, _)| !nodes.is_empty());
+        present
+            .map(|(nodes, cause)| {
+                let nodes = crate::util::shown::listed(nodes.iter().map(NodeId::as_str));
+                format!("nothing changes at {nodes}: the balancers there {cause}")
+            })
+            .collect()
+    }
 }
 
 pub(super) const fn yes() -> bool {

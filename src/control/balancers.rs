@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Service,
-    answers::{AtBalancer, BalancerList, BalancerRow, SummaryLevel},
+    answers::{AtBalancer, BalancerList, BalancerRow, IgnoringNodes, SummaryLevel},
     open::BalancerReports,
     refusal::Refusal,
 };
@@ -41,18 +41,41 @@ pub(super) async fn share(service: &Service) {
     }
 }
 
-/// Remembers for a moment which pools no balancer has, so that a run of `add-backend` does not read all records each time.
+/// Remembers the balancers' records for a moment, so that a run of `add-backend` does not read them all each time.
 #[derive(Default)]
 pub(super) struct PoolCache(Mutex<Option<(Instant, Arc<BalancerRecords>)>>);
 
 impl PoolCache {
     pub(super) fn lacks(&self, cluster: &Cluster, fleet: &Fleet, pool: &str) -> bool {
+        self.records(cluster, fleet).lack(pool)
+    }
+
+    pub(super) fn records(&self, cluster: &Cluster, fleet: &Fleet) -> Arc<BalancerRecords> {
         let recent = lock(&self.0).clone().filter(|(at, _)| at.elapsed() < POOLS_FRESH);
         let (at, known) =
             recent.unwrap_or_else(|| (clock::monotonic(), BalancerRecords::of(cluster, fleet).into()));
         *lock(&self.0) = Some((at, Arc::clone(&known)));
-        known.lack(pool)
+        known
     }
+}
+
+/// The live nodes whose balancers only observe or are frozen.
+pub(super) fn ignoring(known: &BalancerRecords, cluster: &Cluster, fleet: &Fleet) -> IgnoringNodes {
+    let mut nodes = IgnoringNodes::default();
+    let own = cluster.node_id();
+    for member in known.live() {
+        let node = &member.info.node_id;
+        // A record names a balancer's fault instead of its node's mode, but this node knows its own.
+        let is_own = *node == own;
+        for status in member.last.iter().flat_map(|record| record.balancers.values()) {
+            if status.condition == BalancerCondition::Frozen || (is_own && fleet.is_frozen()) {
+                nodes.frozen.insert(node.clone());
+            } else if status.condition == BalancerCondition::Observing || (is_own && fleet.is_observing()) {
+                nodes.observing.insert(node.clone());
+            }
+        }
+    }
+    nodes
 }
 
 /// The balancers that a drain has not heard from, because their node does not answer.

@@ -10,8 +10,8 @@ use tokio::time::{interval, sleep};
 
 use super::{
     Service,
-    answers::{AtBalancer, DrainProgress, DrainReport, ForEach, Undrained},
-    balancers::{is_behind_hub, why_gone},
+    answers::{AtBalancer, DrainProgress, DrainReport, ForEach, IgnoringNodes, Undrained},
+    balancers::{ignoring, is_behind_hub, why_gone},
     client::{ControlClient, item, next},
     floor::{self, Passed},
     journal::{OrderLine, drain_key},
@@ -99,15 +99,16 @@ async fn carry_out(
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
         let mut report = report(service, request.strict, target, view, seen.as_ref()).await;
-        // The order has not reached these nodes yet, but their records say that they will not obey.
+        // The order has not reached these nodes yet, but their reports or records say that they will not obey.
         for (node, _) in view.nodes.iter().filter(|(_, at)| at.serves && at.open.is_none()) {
-            if let Some(why) = known.why_ignoring(node) {
+            let reported = seen.as_ref().and_then(|seen| seen.why_ignoring(node));
+            if let Some(why) = reported.or_else(|| known.why_ignoring(node)) {
                 report.progress.held_by.insert(node.clone(), why);
             }
         }
         reports.push(report);
     }
-    Ok(for_each(fleet, reports, passed))
+    Ok(for_each(fleet, reports, passed, ignoring(&known, service.cluster(), fleet)))
 }
 
 /// Returns the views that have ended the wait. Later ones could show another client's order.
@@ -165,7 +166,12 @@ async fn wait(
 }
 
 /// Puts the answers on several targets together.
-pub(super) fn for_each<T: Default>(fleet: &Fleet, answers: Vec<T>, passed: Passed) -> ForEach<T> {
+pub(super) fn for_each<T: Default>(
+    fleet: &Fleet,
+    answers: Vec<T>,
+    passed: Passed,
+    ignored_by: IgnoringNodes,
+) -> ForEach<T> {
     let mut answers = answers.into_iter();
     ForEach {
         first: answers.next().unwrap_or_default(),
@@ -173,6 +179,7 @@ pub(super) fn for_each<T: Default>(fleet: &Fleet, answers: Vec<T>, passed: Passe
         emptied: passed.emptied,
         silent: passed.silent,
         current: fleet.is_current(),
+        ignored_by,
     }
 }
 
@@ -384,5 +391,6 @@ pub(super) async fn undrain(
         answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key, orders });
     }
     service.shared.everywhere.clear().await;
-    Ok(for_each(fleet, answers, Passed::default()))
+    let known = BalancerRecords::of(service.cluster(), fleet);
+    Ok(for_each(fleet, answers, Passed::default(), ignoring(&known, service.cluster(), fleet)))
 }

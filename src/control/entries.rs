@@ -6,7 +6,8 @@ use serde::Deserialize as _;
 
 use super::{
     Service,
-    answers::{EntryChange, EntryRemoval, ForEach},
+    answers::{EntryChange, EntryRemoval, ForEach, IgnoringNodes},
+    balancers,
     drains::for_each,
     floor,
     journal::OrderLine,
@@ -16,10 +17,11 @@ use super::{
     targets::{self, OrderTarget},
 };
 use crate::{
+    NodeId,
     lb::{
-        Backend, Backends, Fleet,
+        Backend, Backends, BalancerView, Fleet,
         backends::{Author, EntryField, EntryOwner, EntryWrite},
-        fleet::PoolChange,
+        fleet::{BalancerRecords, PoolChange},
     },
     util::{clock, shown},
 };
@@ -142,14 +144,24 @@ pub(super) async fn edit(
         }
     }
     plan::commit(service, fleet, &writes, &edit.who)?;
+    // Scripts add thousands of backends in a row.
+    let known = match edit.order {
+        EntryOrder::Add(..) => service.shared.pools.records(cluster, fleet),
+        _ => BalancerRecords::of(cluster, fleet).into(),
+    };
+    let ignoring = balancers::ignoring(&known, cluster, fleet);
+    let weighing = match edit.order {
+        EntryOrder::Weight(Some(1..)) => Some(obeying_balancers(service, fleet, &ignoring).await?),
+        _ => None,
+    };
     let mut answers = Vec::new();
     for write in &writes {
         let name = &write.name;
         let view = fleet.look(name);
         let entry = fleet.backends().get(name).unwrap_or_default();
         let mut notes = notes(service, fleet, write);
-        if let EntryOrder::Weight(Some(1..)) = edit.order {
-            notes.extend(fleet.shares(&service.shared.everywhere.ask(fleet).await?.nodes, name));
+        if let Some(balancers) = &weighing {
+            notes.extend(fleet.shares(balancers, name));
         }
         answers.push(EntryChange {
             backend: name.clone(),
@@ -160,7 +172,21 @@ pub(super) async fn edit(
             notes,
         });
     }
-    Ok(for_each(fleet, answers, passed))
+    Ok(for_each(fleet, answers, passed, ignoring))
+}
+
+/// The balancers at which a new weight takes effect now, by node.
+async fn obeying_balancers(
+    service: &Service,
+    fleet: &Fleet,
+    ignoring: &IgnoringNodes,
+) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
+    let mut nodes = service.shared.everywhere.ask(fleet).await?.nodes.clone();
+    nodes.retain(|node, _| !ignoring.observing.contains(node) && !ignoring.frozen.contains(node));
+    for balancers in nodes.values_mut() {
+        balancers.retain(|_, view| view.fault.is_none());
+    }
+    Ok(nodes)
 }
 
 fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
@@ -219,6 +245,8 @@ pub(super) async fn remove(
     // A balancer may still hold an entry that is no longer listed.
     let is_held = listed.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
     if listed.is_none() && !is_held {
+        check_not_configured(service, fleet, name).await?;
+        targets::check_no_node(service, name)?;
         let near = targets::near(name, fleet.backends().all().keys());
         if !fleet.is_current() {
             return Err(Refusal::UnknownHere { backend: name.into(), near });
@@ -237,4 +265,23 @@ pub(super) async fn remove(
         line.note_author(cluster, who);
     }
     Ok(EntryRemoval { backend: name.into(), removed: listed, emptied, silent })
+}
+
+/// Fails if a backend that the list lacks is a server of a balancer's own configuration.
+async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
+    let seen = service.shared.everywhere.ask(fleet).await?;
+    let has_server = |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
+    let owners = seen.balancers().filter(|(.., view)| has_server(view));
+    let places: Vec<_> =
+        owners.map(|(node, balancer, _)| format!("{node}/{}", shown::bare(balancer))).collect();
+    if places.is_empty() {
+        return Ok(());
+    }
+    let shown = shown::bare(name);
+    let error = format!(
+        "{shown} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \
+         remove it there, or switch it off with phalanx disable {shown}",
+        shown::listed(places)
+    );
+    Err(Refusal::Mistaken { backend: name.into(), error })
 }

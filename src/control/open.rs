@@ -7,7 +7,7 @@ use tokio::{sync::Mutex, time::Instant};
 use super::answers::AtBalancer;
 use crate::{
     DirectFault, Error, NodeId,
-    lb::{BalancerView, Carried, Fleet, PoolServer, external::Unused},
+    lb::{BalancerCondition, BalancerView, Carried, Fleet, PoolServer, external::Unused},
     util::clock,
 };
 
@@ -65,6 +65,13 @@ impl BalancerReports {
 
     pub(super) fn balancers(&self) -> impl Iterator<Item = (&NodeId, &String, &BalancerView)> {
         self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |(name, view)| (node, name, view)))
+    }
+
+    /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may lag behind this.
+    pub(super) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
+        let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
+        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
+        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why)
     }
 
     /// The backends of all balancers, with repetitions.

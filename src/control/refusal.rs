@@ -27,6 +27,11 @@ pub(super) enum Refusal {
         backend: String,
         near: Option<String>,
     },
+    /// The name is not that of a backend which the request can mean, and `error` says what it is instead.
+    Mistaken {
+        backend: String,
+        error: String,
+    },
     /// The name stands for different machines.
     Ambiguous {
         backend: String,
@@ -125,6 +130,9 @@ impl Refusal {
                 let error =
                     format!("no backend {name} at this node, which is not in sync with its cluster{meant}");
                 detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
+            }
+            Self::Mistaken { backend, error } => {
+                detailed(error, Details::Unknown { unknown: backend, near: None })
             }
             Self::Ambiguous { backend, choices, can_force } => {
                 let force = if *can_force { " (--force means all of them)" } else { "" };

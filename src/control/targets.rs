@@ -87,7 +87,7 @@ pub(super) async fn resolve(
 ) -> Result<Vec<OrderTarget>, Refusal> {
     match look_up(service, named, purpose).await {
         // The search for an unknown word has made the agents read their balancers, where it may be new.
-        Err(Refusal::Unknown { .. }) => look_up(service, named, purpose).await,
+        Err(Refusal::Unknown { .. } | Refusal::Mistaken { .. }) => look_up(service, named, purpose).await,
         found => found,
     }
 }
@@ -171,9 +171,17 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
     if !names.is_empty() {
         return Ok(names);
     }
-    let near = near(zone, &BTreeSet::from_iter(fleet.backends().select(|_, it| it.entry.zone.clone())));
-    let near = near.map(|zone| format!("--zone {zone}"));
-    Err(Refusal::Unknown { backend: format!("in zone {zone}"), near, can_force: false })
+    let backend = format!("in zone {zone}");
+    let zones = BTreeSet::from_iter(fleet.backends().select(|_, it| it.entry.zone.clone()));
+    if zones.is_empty() {
+        let zone = shown::bare(zone);
+        let error = format!(
+            "no backend in zone {zone}: no backend has a zone yet; give each its own with phalanx backends add NAME --zone {zone}"
+        );
+        return Err(Refusal::Mistaken { backend, error });
+    }
+    let near = near(zone, &zones).map(|zone| format!("--zone {zone}"));
+    Err(Refusal::Unknown { backend, near, can_force: false })
 }
 
 /// The servers that the words mean at any balancer or in the list, with all others of the same names, and the nodes
@@ -351,7 +359,19 @@ pub(super) async fn known(service: &Service, name: &str, is_order: bool) -> Resu
     if names.contains(name) {
         return Ok(());
     }
+    check_no_node(service, name)?;
     Err(Refusal::Unknown { backend: name.into(), near: near(name, &names), can_force: is_order })
+}
+
+/// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong suggestion.
+pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal> {
+    if !service.cluster().all_nodes().contains_key(name) {
+        return Ok(());
+    }
+    let error = format!(
+        "{name} is a node, not a backend; phalanx backends lists the backends, and phalanx explain {name} describes the node"
+    );
+    Err(Refusal::Mistaken { backend: name.into(), error })
 }
 
 /// The closest known name, if it is close enough for a typo.

@@ -95,6 +95,11 @@ impl Report {
         self
     }
 
+    #[cfg(feature = "agent")]
+    pub(crate) const fn is_no(&self) -> bool {
+        self.is_no
+    }
+
     /// The text output, without the next steps.
     #[cfg(feature = "agent")]
     pub(crate) fn text(&self) -> &[String] {

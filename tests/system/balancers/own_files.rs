@@ -175,7 +175,7 @@ async fn files_that_phalanx_did_not_write_stay_until_their_pool_has_a_backend() 
     let desk = Desk::new();
     let template = UPSTREAM_TEMPLATE;
     assert!(
-        include_str!("../../../docs/balancers.md").contains(template),
+        include_str!("../../../docs/templates.md").contains(template),
         "the manual's template is the tested one"
     );
     fs::write(desk.path("in"), template).unwrap();
@@ -242,6 +242,13 @@ async fn a_drain_at_another_node_does_not_claim_that_observers_obey() {
     until("it observes", || host.desk.run(&operator, &["get", "lb-balancers"], "").out.contains("observing"))
         .await;
     let said = host.desk.ok(&operator, &["drain", "one"]);
-    assert!(said.starts_with("one is ordered to drain, but not every balancer obeys"), "{said}");
+    assert!(said.starts_with("one is ordered to drain, but no balancer obeys"), "{said}");
     assert!(said.contains("only observes"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_a_server_of_haproxy_cfg_says_where_it_comes_from() {
+    let Some(host) = Host::with_servers("", "server one @0\nserver two @1").await else { return };
+    let said = host.fails(&["backends", "remove", "two"]);
+    assert!(said.contains("it comes from the configuration of lb-1/haproxy"), "{said}");
 }

@@ -2,7 +2,7 @@
 
 use std::{
     io::{Read, stdin},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -26,7 +26,7 @@ use crate::{
         },
         top,
     },
-    report::{Failure, Report},
+    report::{Failure, Report, shell},
 };
 
 /// Runs a command. With `json`, the value of `set` is parsed as JSON too.
@@ -38,7 +38,7 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
         let known: ExplainAnswer = agent.ask_for(&Request::Explain { node: node.clone() }).await?;
         if known.explanation.is_null() {
-            return Ok(unknown(node));
+            return Ok(with_backend_hint(&mut agent, node, unknown(node)).await);
         }
         // An agent of an earlier release refuses `who`. Any other refusal shows again.
         if agent.ask(&request).await.is_err() {
@@ -60,6 +60,11 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         return returning::wait(&mut agent, &typed(answer)?, limit).await;
     }
     let report = report(ask, items, answer, None, json)?;
+    if let Ask::Explain { node } | Ask::Roles { adopt_from: Some(node), .. } = ask
+        && report.is_no()
+    {
+        return Ok(with_backend_hint(&mut agent, node, report).await);
+    }
     let Ask::Top { filter } = ask else { return Ok(report) };
     let mut snapshot = top::poll(&mut agent, Some(LIMIT)).await?;
     snapshot.backends.retain(|row| backends::matches(row, filter));
@@ -266,6 +271,17 @@ pub(super) fn report(
         Ask::Undrain { .. } => orders::undrained(&typed(answer)?),
         Ask::Limits { about, .. } => limits::report(about.as_ref(), answer)?,
     })
+}
+
+/// Adds to a negative answer about a node that the name is a backend's, if it is.
+async fn with_backend_hint(agent: &mut Agent, name: &str, report: Report) -> Report {
+    if agent.ask(&Request::Backends { backend: Some(name.into()) }).await.is_err() {
+        return report;
+    }
+    let name = clean(name);
+    report
+        .line(format!("  {name} is a backend"))
+        .next(format!("phalanx backends show {}", shell(Path::new(&name))))
 }
 
 fn unknown(node: &str) -> Report {

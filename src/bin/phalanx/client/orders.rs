@@ -99,13 +99,20 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
             if fields.is_empty() { "as configured at each balancer".into() } else { fields.join(", ") };
         lines.push(format!("{backend}: {said}{}", if *changed { "" } else { " (unchanged)" }));
         if *state != BackendState::Ready && entry.disabled.is_none() {
-            lines.push(format!("  it takes no requests: it is {state}"));
+            let effect = if answer.ignored_by.is_empty() { "it takes no requests: " } else { "" };
+            lines.push(format!("  {effect}it is {state}"));
         }
         lines.extend(held.as_ref().map(|held| format!("  at this node, {}", held.why)));
         lines.extend(notes.iter().map(|note| format!("  {note}")));
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
+    lines.extend(ignored(answer));
     report_of(lines).fields(answer)
+}
+
+/// The lines on the nodes at which an order has no effect.
+fn ignored<T>(answer: &ForEach<T>) -> impl Iterator<Item = String> {
+    answer.ignored_by.notes().into_iter().map(|note| format!("  {note}"))
 }
 
 fn field_text(name: &str, value: String) -> String {
@@ -155,7 +162,6 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
     let backend = &one.progress.backend;
     let answer = one.answer();
     let lost: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
-    let is_obeyed = progress.held_by.is_empty() && !matches!(answer, DrainAnswer::Unknown { .. });
     let mut lines = vec![match (&answer, waited) {
         (DrainAnswer::Drained, _) if !lost.is_empty() => {
             format!("{backend} is drained at every balancer that can be reached")
@@ -171,8 +177,7 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
             return vec![format!("{backend} is not known to be drained: {because}")];
         }
         (_, Some(limit)) => format!("{backend} is not drained within {} s", limit.as_secs_f64()),
-        (_, None) if is_obeyed => format!("{backend} gets no new requests"),
-        (_, None) => format!("{backend} is ordered to drain, but not every balancer obeys"),
+        (_, None) => format!("{backend} {}", effect_of_drain(one)),
     }];
     if answer != DrainAnswer::Drained {
         lines.push(format!("  {}", progress.still_open()));
@@ -190,17 +195,35 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
     lines
 }
 
+/// Says what a drain that is not complete does to new requests.
+fn effect_of_drain(one: &DrainReport) -> &'static str {
+    let holding = one.progress.held_by.len();
+    if holding > 0 && holding == one.served_by {
+        return "is ordered to drain, but no balancer obeys";
+    }
+    if holding > 0 || matches!(one.answer(), DrainAnswer::Unknown { .. }) {
+        return "is ordered to drain, but not every balancer obeys";
+    }
+    // The record of a balancer with a fault does not say that its node only observes.
+    if one.balancers.iter().flatten().any(|at| matches!(at.answer, Some(DrainAnswer::Unknown { .. }))) {
+        return "is ordered to drain, but not every balancer is known to obey";
+    }
+    "gets no new requests"
+}
+
 pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
     let mut lines = Vec::new();
     for one in answer.all() {
         let backend = &one.backend;
         lines.push(match one.state {
             _ if !one.undrained => format!("{backend} was not drained"),
-            BackendState::Ready => format!("{backend} takes requests again"),
+            BackendState::Ready if answer.ignored_by.is_empty() => format!("{backend} takes requests again"),
+            BackendState::Ready => format!("{backend} is undrained"),
             state => format!("{backend} is undrained, but still {state}"),
         });
         lines.extend(ended(one));
     }
+    lines.extend(ignored(answer));
     let mut report = report_of(lines).fields(answer);
     if let Some(one) = answer.all().find(|one| one.undrained && one.state != BackendState::Ready) {
         report = report.next(format!("phalanx backends show {}", words(std::iter::once(&one.backend))));
@@ -210,5 +233,28 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
         // Of several backends some may be ready already, which only a node in sync can tell.
         missing if missing <= answer.others.len() && answer.current => report,
         _ => unless_stale(report, answer.current).no(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_claims_to_stop_requests_only_if_no_balancer_is_in_doubt() {
+        let held = json!({ "lb-1": "its node only observes" });
+        let unknown = json!([{ "answer": { "is": "unknown", "because": "it has no state yet" } }]);
+        for (held_by, served_by, balancers, ending) in [
+            (json!({}), 1, json!([]), "gets no new requests"),
+            (held.clone(), 1, json!([]), "no balancer obeys"),
+            (held, 2, json!([]), "not every balancer obeys"),
+            (json!({}), 1, unknown, "is known to obey"),
+        ] {
+            let report = json!({ "state": "draining", "held_by": held_by, "served_by": served_by, "balancers": balancers });
+            let effect = effect_of_drain(&serde_json::from_value(report).unwrap());
+            assert!(effect.ends_with(ending), "{effect}");
+        }
     }
 }
