@@ -16,6 +16,7 @@ mod enrolment;
 mod examples;
 mod files;
 mod grants;
+mod habits;
 mod hosts;
 mod kills;
 #[cfg(target_os = "linux")]

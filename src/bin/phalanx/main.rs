@@ -7,6 +7,8 @@ mod ca;
 mod client;
 mod default_config;
 mod doctor;
+mod habits;
+mod help;
 #[cfg(feature = "agent")]
 mod manual;
 mod options;
@@ -16,6 +18,7 @@ mod shell;
 #[cfg(test)]
 #[path = "../../../tests/support/skip.rs"]
 mod skip;
+mod unit;
 
 use std::{env, process::ExitCode};
 
@@ -70,7 +73,7 @@ fn options() -> Result<(Cli, String), ExitCode> {
 }
 
 fn parse_arguments() -> Result<(Cli, String), clap::Error> {
-    let matches = Cli::command().try_get_matches()?;
+    let matches = habits::parse(&env::args_os().collect::<Vec<_>>())?;
     let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
     default_config::check(&matches)?;
     Ok((options, command_name(&matches)))

@@ -7,7 +7,7 @@ use phalanx::Grants;
 
 use crate::default_config::SYSTEM_CONFIG;
 
-/// Manage a phalanx cluster's certificates and, with the feature `agent`, run and control its nodes.
+/// Share drains, health and rate limits across a fleet of load balancers: HAProxy, Envoy, nginx
 #[derive(Debug, Parser)]
 #[command(
     name = "phalanx",
@@ -17,15 +17,17 @@ Exit codes:
   0  done
   1  the answer is no: doctor found faults, a rotation cannot be finished yet, there is no such record, node or backend,
      nobody answered join, some nodes do not have a record yet (set --wait), a backend is not drained yet (drain --wait),
-     a roll has stopped with every backend as it was or done
+     a name is ambiguous, the floor refuses an order, a roll has stopped with every backend as it was or done
   2  wrong arguments
-  3  it failed; the message says why, what to do, and what was left behind
-  4  no agent answers, or it has ended
+  3  it failed, or the user or node lacks the right; the message says why, what to do, and what was left behind
+  4  no agent answers within 5 s, or it has ended
   5  a roll has left a backend out of use
 
 With --json there is one JSON object on the standard output, also when it fails (exit codes 1, 3, 4 and 5):
 \"command\", \"ok\", \"message\", \"next\" (commands), \"error\" (when it failed), and what the command adds.
-Times are in UTC (RFC 3339). Error messages go to standard error."
+A watch and a roll print one object per line. Times are in UTC (RFC 3339).
+
+SECONDS may have a unit, as in --wait 10m. Errors go to standard error. NO_COLOR turns colours off."
 )]
 pub(crate) struct Cli {
     /// Print one JSON object on standard output; `set` also parses its value as JSON
@@ -92,6 +94,8 @@ Examples:
         file: PathBuf,
     },
     /// Check a configuration for anything that would keep its node from starting
+    ///
+    /// It also tries the balancers, and needs no running agent. The exit code is 1 if it finds a fault.
     ///
     /// PHALANX_* variables apply, as at a start. The node's port is bound briefly, unless the node is already running.
     #[command(after_help = "\

@@ -252,7 +252,8 @@ def flags(desk: Desk, command: str) -> dict[str, list[str]]:
     """The flags of a command and of all below it."""
     text = desk.run(f"{command} -h").stdout
     found = {command: sorted(set(re.findall(r"^ +(?:-\w, )?(--[a-z-]+)", text, re.MULTILINE)))}
-    below = text.partition("Commands:\n")[2].partition("\n\n")[0]
+    groups = r"^(?:Commands|Look|Orders|Hosts|Certificates|Records):\n(.*?\n)\n"
+    below = "".join(re.findall(groups, text, re.MULTILINE | re.DOTALL))
     for name in re.findall(r"^  (?!help )([a-z-]+) ", below, re.MULTILINE):
         found |= flags(desk, f"{command} {name}".strip())
     return found

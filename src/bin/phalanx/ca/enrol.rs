@@ -11,14 +11,18 @@ use phalanx::{
     for_command::{files::Replacement, settings_of_issuer},
 };
 
-use crate::report::{Failure, Report, shell, utc};
+use crate::{
+    default_config::SYSTEM_CONFIG,
+    report::{Failure, Report, shell, utc},
+    unit,
+};
 
 pub(crate) const VARIABLE: &str = "PHALANX_TOKEN";
 /// More than any token has, so that the library refuses a longer input with its reason.
 const INPUT_LEN_MAX: u64 = 1 << 20;
 /// The beginning of each configuration that a command writes.
 pub(super) const NODE_SETTINGS: &str = "\
-# Paths are relative to this file. docs/configuration.md and docs/agent.md list all settings.
+# Paths are relative to this file. docs/configuration.md lists all settings.
 [cluster]
 enabled = true
 state-dir = \"state\"
@@ -53,13 +57,22 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
         } else {
             "  agent.toml  left as it was"
         })
-        .next(format!("phalanx agent --config {}", shell(config)))
+        .next(start_command(config, Path::new("/")))
         .field("node_id", node)
         .field("cluster", identity.cluster_name())
         .field("zone", identity.zone())
         .field("serial", identity.serial())
         .field("not_after", end)
         .field("dir", dir.display().to_string()))
+}
+
+/// The command that starts the agent of a configuration, on the system below `root`.
+fn start_command(config: &Path, root: &Path) -> String {
+    let is_of_service = std::path::absolute(config).is_ok_and(|config| config == Path::new(SYSTEM_CONFIG));
+    if is_of_service && unit::is_installed(root) {
+        return unit::START.into();
+    }
+    format!("phalanx agent --config {}", shell(config))
 }
 
 /// Sets a new host up for `phalanx agent`, if it has a token and no configuration yet.
@@ -102,4 +115,18 @@ fn publish_new(path: &Path, text: &str) -> io::Result<()> {
     let mut file = Replacement::anew(path, 0o666)?;
     file.write_all(text.as_bytes())?;
     file.publish_if_absent()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_installed_service_is_advised_for_its_own_configuration_only() {
+        let root = unit::root_with_unit();
+        let config = Path::new(SYSTEM_CONFIG);
+        assert_eq!(start_command(config, root.path()), unit::START);
+        assert!(start_command(config, &root.path().join("bare")).starts_with("phalanx agent"));
+        assert!(start_command(Path::new("lb-4/agent.toml"), root.path()).starts_with("phalanx agent"));
+    }
 }

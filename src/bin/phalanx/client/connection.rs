@@ -24,12 +24,15 @@ use crate::{
         socket_owner,
     },
     report::Failure,
+    unit,
 };
 
 /// An agent that does not answer a trivial first request in this time is stopped or hung.
 pub(super) const GREETING_WITHIN: Duration = Duration::from_secs(5);
 /// Timeout of later requests.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// The socket that `contrib/phalanx-agent.service` sets.
+const SERVICE_SOCKET: &str = "/run/phalanx/agent.sock";
 
 pub(super) struct Agent {
     stream: BufReader<UnixStream>,
@@ -84,11 +87,13 @@ impl Agent {
     async fn open(socket: Option<PathBuf>) -> Result<(Self, PathBuf), Failure> {
         let places = socket.map_or_else(|| default_sockets(me()), |socket| vec![socket]);
         let mut faults = Vec::new();
+        let mut is_service_stopped = false;
         for place in &places {
             let shown = crate::shown::path(place);
             let stream = match UnixStream::connect(place).await {
                 Ok(stream) => stream,
                 Err(error) => {
+                    is_service_stopped |= shows_stopped_service(place, error.kind(), Path::new("/"));
                     faults.push(format!("{shown}: {}", why_unconnected(place, &error)));
                     continue;
                 }
@@ -102,8 +107,9 @@ impl Agent {
                 "{shown}: another user's program listens there, at a path that is not reserved for that user"
             ));
         }
+        let start = if is_service_stopped { unit::START } else { "phalanx agent --config FILE" };
         let fault = format!(
-            "no agent answers ({}); start one with phalanx agent --config FILE, or name its socket with --socket",
+            "no agent answers ({}); start one with {start}, or name its socket with --socket",
             faults.join("; ")
         );
         Err(Failure::unheard(fault))
@@ -222,6 +228,12 @@ fn failed(error: &impl std::fmt::Display) -> Failure {
     Failure::unheard(format!("the connection to the agent failed ({error}); see its log"))
 }
 
+/// Whether a failed connection means that the service of the system below `root` is installed and does not run.
+fn shows_stopped_service(place: &Path, error: io::ErrorKind, root: &Path) -> bool {
+    let is_unserved = matches!(error, io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused);
+    place == Path::new(SERVICE_SOCKET) && is_unserved && unit::is_installed(root)
+}
+
 fn why_unconnected(place: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "there is no socket".into(),
@@ -242,4 +254,24 @@ fn is_something_else(place: &Path) -> bool {
 pub(super) enum AnswerLine {
     Item(Value),
     End(Value),
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied};
+
+    use super::*;
+
+    #[test]
+    fn systemctl_is_advised_only_for_the_unserved_socket_of_an_installed_unit() {
+        let shipped = include_str!("../../../../contrib/phalanx-agent.service");
+        assert!(shipped.contains(&format!("PHALANX_SOCKET={SERVICE_SOCKET}\n")));
+        let root = unit::root_with_unit();
+        let socket = Path::new(SERVICE_SOCKET);
+        assert!(shows_stopped_service(socket, NotFound, root.path()));
+        assert!(shows_stopped_service(socket, ConnectionRefused, root.path()));
+        assert!(!shows_stopped_service(socket, PermissionDenied, root.path()));
+        assert!(!shows_stopped_service(Path::new("lb-1.sock"), NotFound, root.path()));
+        assert!(!shows_stopped_service(socket, NotFound, &root.path().join("bare")));
+    }
 }

@@ -52,7 +52,9 @@ pub(crate) struct AgentOptions {
 pub(crate) enum AgentCommand {
     /// Run a node, until SIGTERM, Ctrl-C or `phalanx leave`; it then leaves the cluster
     ///
-    /// SIGHUP reloads the configuration, like `phalanx reload`.
+    /// SIGHUP reloads the configuration, like `phalanx reload`. The options from --socket-readers on, and --socket, are
+    /// also keys of `[agent]`. The default socket is /run/phalanx/agent.sock for root. For others it is phalanx.sock in
+    /// `XDG_RUNTIME_DIR`, or else /tmp/phalanx-UID.sock.
     #[command(after_help = "Example:\n  phalanx agent --config lb-1.toml --metrics 9946")]
     Agent(AgentOptions),
     /// Ask a running agent
@@ -104,7 +106,9 @@ Examples:
         #[arg(long, conflicts_with_all = ["state_type", "nodes"])]
         backends: bool,
     },
-    /// Show recent node and backend events
+    /// Show recent events and orders
+    ///
+    /// The agent remembers the last 500.
     #[command(after_help = "Example:\n  phalanx events --limit 20")]
     Events {
         /// How many to show at most
@@ -112,6 +116,9 @@ Examples:
         limit: usize,
     },
     /// List the backends with their state, its reason, and the open connections at each balancer
+    ///
+    /// A backend is ready, disabled, draining (requests are open or can begin), drained, down (its checks fail) or broken
+    /// (its circuit is open).
     #[command(args_conflicts_with_subcommands = true)]
     #[command(after_help = "\
 Examples:
@@ -148,7 +155,11 @@ Examples:
     },
     /// Stop new requests to a backend at every balancer
     ///
-    /// Open connections run to their end. The order survives restarts and lasts until `phalanx undrain`.
+    /// Open connections run to their end. The order survives restarts and lasts until `phalanx undrain`. If you repeat
+    /// your drain without --why, it keeps its reason and its time limit.
+    ///
+    /// Any node can give the order. Where roles are enforced, that node needs a grant. A balancer that only observes or is
+    /// frozen does not obey.
     #[command(after_help = "\
 Examples:
   phalanx drain web-1 --why upgrade --wait 600
@@ -204,6 +215,8 @@ Example:
         which: Which,
     },
     /// Switch a backend off in the shared list, until `phalanx enable`
+    ///
+    /// Unlike a drain, this does not track the backend's open connections.
     #[command(after_help = "Example:\n  phalanx disable web-1 --why disk")]
     Disable {
         #[command(flatten)]
@@ -218,6 +231,8 @@ Example:
         floor: Floor,
     },
     /// Set a backend's weight, relative to the others in its pool
+    ///
+    /// The answer says what share of the requests results.
     #[command(override_usage = "phalanx weight [OPTIONS] <BACKEND>... <WEIGHT>")]
     #[command(after_help = "\
 Examples:
@@ -288,6 +303,9 @@ Examples:
     /// Write a record and replicate it to all nodes
     ///
     /// A new type has one record per key, and the last writer wins.
+    ///
+    /// A value that the table of its type cannot read is stored with a warning, and balancers treat the record as removed.
+    /// An unreadable drain order is refused, because it would end the drain.
     #[command(after_help = "Example:\n  phalanx set flags checkout off --wait 5")]
     Set {
         /// The type of state
@@ -359,6 +377,9 @@ Examples:
     #[command(after_help = "Example:\n  phalanx leave")]
     Leave,
     /// Reload the configuration and certificates
+    ///
+    /// A file with a mistake changes nothing. The answer names the changes that need a restart, such as those to balancers,
+    /// checks and sources.
     #[command(after_help = "Example:\n  phalanx reload")]
     Reload,
 }
@@ -400,6 +421,8 @@ pub(crate) enum BackendsCommand {
         floor: Floor,
     },
     /// Remove a backend from the shared list
+    ///
+    /// A server of a balancer's own configuration stays until it is removed there.
     Remove {
         /// The backend's name
         backend: String,
@@ -554,7 +577,7 @@ pub(crate) struct Which {
     /// Backends: NAME, POOL/NAME, an IP address or HOST:PORT
     #[arg(value_name = "BACKEND", required_unless_present = "zone")]
     pub(crate) backends: Vec<String>,
-    /// All listed backends of this zone
+    /// All listed backends of this zone; `phalanx backends add NAME --zone ZONE` gives a backend its zone
     #[arg(long)]
     pub(crate) zone: Option<String>,
 }

@@ -1,0 +1,66 @@
+//! Parses the arguments with regard to the words that people know from other programs.
+
+use std::ffi::OsString;
+
+use clap::{
+    ArgMatches, Command, Error,
+    error::{ContextKind, ContextValue},
+};
+
+use crate::help;
+
+/// The commands that list something without a subcommand. `keys list` would name a type.
+const LISTINGS: [&str; 7] = ["backends", "balancers", "events", "limits", "members", "roles", "sources"];
+
+/// Parses the arguments, of which the first is the program. A listing may be followed by `list`.
+pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
+    let error = match help::command().try_get_matches_from(arguments) {
+        Ok(matches) => return Ok(matches),
+        Err(error) => error,
+    };
+    let Some(at) = command_position(arguments) else { return Err(error) };
+    let Some(shorter) = without_list(arguments, at).filter(|_| error.use_stderr()) else {
+        return Err(with_better_tip(error, &arguments[at].to_string_lossy()));
+    };
+    let matches = help::command().try_get_matches_from(shorter)?;
+    // `backends list remove web-1` must not remove anything.
+    let has_subcommand = matches.subcommand().is_some_and(|(_, below)| below.subcommand().is_some());
+    if has_subcommand { Err(error) } else { Ok(matches) }
+}
+
+/// The position of the command's name. Only `--socket` can have a value before it.
+fn command_position(arguments: &[OsString]) -> Option<usize> {
+    let is_option = |at: usize| arguments[at].to_string_lossy().starts_with('-');
+    (1..arguments.len()).find(|at| !is_option(*at) && arguments[at - 1] != "--socket")
+}
+
+/// The arguments without `list`, if that follows a listing at this position.
+fn without_list(arguments: &[OsString], at: usize) -> Option<Vec<OsString>> {
+    let is_listing = LISTINGS.iter().any(|name| arguments[at] == *name);
+    if !is_listing || arguments.get(at + 1)? != "list" {
+        return None;
+    }
+    Some([&arguments[..=at], &arguments[at + 2..]].concat())
+}
+
+/// Replaces a tip that goes by spelling with one that goes by meaning.
+fn with_better_tip(mut error: Error, name: &str) -> Error {
+    let program = help::command();
+    if name == "status" && program.find_subcommand("top").is_some() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String("top".into()));
+    }
+    if error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("--reason".into())) {
+        // The usage line has clap's guess too.
+        for guess in [ContextKind::SuggestedArg, ContextKind::Suggested, ContextKind::Usage] {
+            error.remove(guess);
+        }
+        if program.find_subcommand(name).is_some_and(has_why) {
+            error.insert(ContextKind::SuggestedArg, ContextValue::String("--why".into()));
+        }
+    }
+    error
+}
+
+fn has_why(command: &Command) -> bool {
+    command.get_arguments().any(|argument| argument.get_long() == Some("why"))
+}

@@ -1,0 +1,82 @@
+//! The program's main help, which lists the commands in groups.
+
+use clap::{Command, CommandFactory as _};
+
+use crate::options::Cli;
+
+/// Each heading with its commands, the most used first.
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Look", &["top", "backends", "balancers", "members", "explain", "events", "watch"]),
+    ("Orders", &["drain", "undrain", "roll", "disable", "enable", "weight", "limits", "freeze", "thaw"]),
+    (
+        "Hosts",
+        &[
+            "agent",
+            "doctor",
+            "info",
+            "stats",
+            "reload",
+            "token",
+            "enrol",
+            "join",
+            "leave",
+            "forget",
+            "completions",
+            "manual",
+        ],
+    ),
+    ("Certificates", &["ca", "issuer", "node", "crl", "roles", "inspect"]),
+    ("Records", &["export", "apply", "sources", "keys", "get", "set", "remove"]),
+];
+
+/// The parser of the arguments. It needs a template for its help, because clap has one heading for all commands.
+pub(crate) fn command() -> Command {
+    let command = Cli::command();
+    let groups = groups(&command);
+    let build = if cfg!(feature = "agent") {
+        ""
+    } else {
+        "This build only manages certificates. The feature `agent` adds the other commands.\n"
+    };
+    command.help_template(format!(
+        "{{about-with-newline}}{build}\n{{usage-heading}} {{usage}}\n       phalanx <COMMAND> --help\n\n\
+         {groups}Options:\n{{options}}{{after-help}}"
+    ))
+}
+
+/// Lists the commands that this build has under their headings. A group without any is left out.
+fn groups(program: &Command) -> String {
+    let width = program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let line = |command: &Command| {
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        format!("  {:width$}  {about}", command.get_name())
+    };
+    let mut paragraphs = Vec::new();
+    for (heading, names) in GROUPS {
+        let lines: Vec<_> = names.iter().filter_map(|name| program.find_subcommand(name)).map(line).collect();
+        if !lines.is_empty() {
+            paragraphs.push(format!("{heading}:\n{}\n\n", lines.join("\n")));
+        }
+    }
+    paragraphs.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_without_commands_has_no_heading() {
+        let program = Command::new("phalanx").subcommand(Command::new("ca").about("Create it"));
+        assert_eq!(groups(&program), "Certificates:\n  ca  Create it\n\n");
+    }
+
+    #[test]
+    fn each_visible_command_is_in_exactly_one_group() {
+        for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            let name = command.get_name();
+            let grouped = GROUPS.iter().flat_map(|(_, names)| *names);
+            assert_eq!(grouped.filter(|other| **other == name).count(), 1, "{name}");
+        }
+    }
+}
