@@ -52,6 +52,10 @@ use crate::{
 /// `PHALANX_SEEDS` (comma-separated), `PHALANX_TAGS` (`rack=r1,model=x`). [`Cluster::new`](crate::Cluster::new) checks
 /// the values and reports all faults at once.
 ///
+/// A misspelt setting is an error. A setting in the wrong table, an empty variable and an unrelated `PHALANX_` variable are
+/// ignored with a warning. A duration may have the units `ms`, `s`, `m` or `min`, `h` and `d`, as in `"1.5h"` or `"1h30m"`.
+/// In a path, `~` is the home directory.
+///
 /// # Examples
 /// ```
 /// let config = phalanx::Config::from_toml(
@@ -241,7 +245,8 @@ pub struct Config {
     /// reports its sender ([`EventKind::RecordForged`](crate::EventKind::RecordForged)). Signing costs some 90 bytes
     /// per record on the wire and in memory, one signature when it is first sent, and one check at each node; see
     /// SECURITY.md for figures and limits. Use the same value on all nodes and restart them together: nodes that
-    /// disagree about signing a type do not synchronise it.
+    /// disagree about signing a type do not synchronise it. Nodes that share a certificate cannot sign records, since each
+    /// could sign as any other.
     pub sign: Sign,
 
     /// The types to sign, if not all: `["circuit-breaker", "drain"]`. Default: none. At most 256.
@@ -267,8 +272,9 @@ pub struct Config {
     /// `PHALANX_TOKEN` may hold the token instead. Default: none.
     ///
     /// The node writes its files to `tls.ca`, `tls.cert` and `tls.key`, or else to `tls` in [`state_dir`](Self::state_dir).
-    /// From then on it renews its certificate by itself, and does not read the token. Without a `zone` or `seeds`, it takes
-    /// those that its issuer names. With serde, the key is `"tls.token-file"` beside `tls`, whose fields are final.
+    /// From then on it renews its certificate by itself, and reads the token again only if the certificate is of no use.
+    /// This needs the feature `authority`, and write access to the certificate's directory. Without a `zone` or `seeds`, it
+    /// takes those that its issuer names. With serde, the key is `"tls.token-file"` beside `tls`, whose fields are final.
     #[serde(rename = "tls.token-file", skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
 
@@ -277,6 +283,10 @@ pub struct Config {
     /// With a DNS pattern such as `*.lb.example.com`, the id is the first label. With a SPIFFE prefix such as
     /// `spiffe://example.com/ns/edge/sa`, it is the one segment that follows. Every other name is refused, and no
     /// certificate pins a zone. Use the same rule on all nodes. With serde, the key is `"tls.names"` beside `tls`.
+    ///
+    /// Whoever gets a fitting name from the CA is a member, so never use a public CA. Tokens do not work with a rule.
+    /// Exactly one name of a certificate must fit, and the rule's domain is the cluster's name. A wildcard certificate names
+    /// no single node, and needs `tls.shared-certificate`. To change the rule, restart all nodes.
     #[serde(rename = "tls.names", skip_serializing_if = "Option::is_none")]
     pub names: Option<String>,
 
@@ -449,8 +459,9 @@ pub struct TlsConfig {
     /// Certificate revocation lists. Default: none, which trusts every unexpired certificate of the CA.
     ///
     /// The file is read at the start, and updated by [`watch`](Self::watch) or
-    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity). A newer list given to any node spreads to all,
-    /// but is not written to disk.
+    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity). A newer list given to any node spreads to all.
+    /// Only a node with a [`state_dir`](Config::state_dir) saves such a list. Any other restarts with this file, until a peer
+    /// sends the list again. A list may have 16 MiB.
     pub crl: Option<PathBuf>,
 
     /// Whether peers are refused whose authority has no revocation list here. Default: `false`, which trusts

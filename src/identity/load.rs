@@ -72,6 +72,18 @@ impl Identity {
     /// identity. After a crash and restart, peers notice their stale connections only by timeout, because QUIC's
     /// stateless reset tokens are derived from the key's bytes.
     ///
+    /// # Slow keys
+    /// Only the handshake, claim or record that needs a signature waits for the key. Probes, reads and unsigned writes do
+    /// not, even on a single-threaded runtime. The key signs one message at a time, so at 500 ms a node makes two
+    /// connections or signed records a second. Sign only rare types then, with `sign-types`. Until the node is connected to
+    /// all its peers, they may suspect it, which it refutes.
+    ///
+    /// Anyone who reaches the port can take up to four fifths of the key's time with handshakes, and so delay peers that
+    /// dial the node. Its claims and its own dials still get their turns.
+    ///
+    /// If a record changes faster than it is signed, peers see only some of its values, and always the last. `stop` waits
+    /// two seconds for signatures. Records without one then survive only with `persist-state`.
+    ///
     /// # Errors
     /// [`Error::Identity`], as [`Identity::from_pem`], and if the key does not sign within half a second or
     /// is not the certificate's.
