@@ -110,10 +110,10 @@ impl OrderLine {
         let given = new
             .iter()
             .filter(|order| old.iter().all(|old| !is_same(old, order)) && !is_repeated(&order.drain));
-        given.map(|order| Self::of_new_drain(cluster, name, order)).collect()
+        given.map(|order| Self::of_new_drain(cluster, name, order, old)).collect()
     }
 
-    fn of_new_drain(cluster: &Cluster, name: &str, order: &Order) -> Self {
+    fn of_new_drain(cluster: &Cluster, name: &str, order: &Order, old: &[Order]) -> Self {
         let Drain { who, why, deadline, close_after, below_floor, .. } = order.drain.clone();
         let mut what = format!("drain {name}");
         for (option, span) in [("--for", deadline), ("--then-close", close_after)] {
@@ -124,7 +124,9 @@ impl OrderLine {
         if below_floor {
             what.push_str(" --below-floor");
         }
-        let at = if order.drain.repeats.is_some() { clock::wall_now() } else { order.given_at };
+        // A repeated order keeps its first time. It is news only to a node that had the first one.
+        let is_amendment = old.iter().any(|old| order.drain.repeats == Some(unix_millis(old.given_at)));
+        let at = if is_amendment { clock::wall_now() } else { order.given_at };
         let author = OrderAuthor::Known { who, node: order.given_through.clone() };
         let signer = OrderSigner::of(cluster, DRAINS, &drain_key(name, order), Some(&order.drain));
         Self { what, why, at, author, signer }
@@ -358,8 +360,8 @@ pub(super) async fn keep(service: &Service) {
             },
             () = service.stopped() => return,
         };
-        let (who, node, at) = author(service.cluster(), &line, noticed, &mut used).await;
         let started = control.journal.started;
+        let (who, node, at) = author(service.cluster(), &line, noticed, started, &mut used).await;
         let is_settled =
             started.elapsed().is_ok_and(|age| age >= STARTING) && service.fleet().is_ok_and(Fleet::is_synced);
         if unix_millis(at) < unix_millis(started) && !is_settled {
@@ -392,10 +394,13 @@ pub(super) async fn keep(service: &Service) {
 
 /// Finds who gave an order, at which node and when. `used` has the time of each note that a line has had.
 /// The version would not do, because an adoption changes it.
+///
+/// A note from before the journal `started` may be that of an earlier, equal order. It counts only if no other follows.
 async fn author(
     cluster: &Cluster,
     line: &OrderLine,
     noticed: Instant,
+    started: SystemTime,
     used: &mut BTreeMap<String, u64>,
 ) -> (String, Option<NodeId>, SystemTime) {
     let (of, name) = match &line.author {
@@ -411,16 +416,18 @@ async fn author(
         used.clear();
     }
     loop {
+        let is_overdue = noticed.elapsed() >= NOTE_WITHIN;
         if let Some(stored) = cluster.get(&notes, &key)
             && signer.is_none_or(|signer| *signer == stored.source_node)
             && let Ok(note) = stored.value.decode::<Author>()
             && used.get(&key) != Some(&note.at_ms)
+            && (is_overdue || note.at_ms >= unix_millis(started))
         {
             used.insert(key, note.at_ms);
             let at = note.time();
             return (note.who, Some(stored.source_node), at);
         }
-        if noticed.elapsed() >= NOTE_WITHIN {
+        if is_overdue {
             let at = record.as_ref().map_or(line.at, |record| record.timestamp);
             return (String::new(), signer.cloned().or(record.map(|record| record.source_node)), at);
         }

@@ -204,3 +204,22 @@ async fn forget_is_an_order_with_an_author_and_a_date() {
     let shape = line().unwrap().replace(|letter: char| letter.is_ascii_digit(), "0");
     assert!(shape.starts_with("0000-00-00 00:00:00  order: "), "{shape}");
 }
+
+#[tokio::test]
+async fn after_a_restart_a_repeated_drain_is_no_news_and_an_order_has_its_own_author() {
+    let desk = Desk::new();
+    let mut agent = persisting(&desk, "lb-1").await;
+    for line in
+        ["drain a b c --force", "undrain a b c", "drain a b c --force --why disk", "drain a b c --force"]
+    {
+        order_as(&desk, &agent, "alice", line);
+    }
+    desk.restart(&mut agent).await;
+    order_as(&desk, &agent, "bob", "undrain a b c");
+    let orders = || {
+        let events = desk.ok(&agent, &["events"]);
+        events.lines().filter_map(|line| Some(line.split_once("order: ")?.1.to_owned())).collect::<Vec<_>>()
+    };
+    until("the orders are logged", || orders().len() >= 3).await;
+    assert_eq!(orders(), ["a", "b", "c"].map(|name| format!("undrain {name}, by bob, at lb-1")));
+}
