@@ -29,7 +29,8 @@ pub(crate) struct Backend {
 struct State {
     /// The time at which each request arrived.
     arrivals: Vec<u64>,
-    answered: usize,
+    /// The time at which each request was answered.
+    answers: Vec<u64>,
     is_stalled: bool,
 }
 
@@ -68,7 +69,12 @@ impl Backend {
 
     pub(crate) fn open_requests(&self) -> usize {
         let state = self.state.borrow();
-        state.arrivals.len() - state.answered
+        state.arrivals.len() - state.answers.len()
+    }
+
+    /// Counts the requests that were answered by `time`.
+    pub(crate) fn answers_by(&self, time: u64) -> usize {
+        self.state.borrow().answers.iter().filter(|answer| **answer <= time).count()
     }
 
     /// Counts the requests that arrived before `time`, and those that arrived from then on.
@@ -91,7 +97,7 @@ async fn answer(mut stream: TcpStream, state: watch::Sender<State>) -> Result<()
     state.send_modify(|state| state.arrivals.push(now()));
     sleep(WORK).await;
     state.subscribe().wait_for(|state| !state.is_stalled).await?;
-    state.send_modify(|state| state.answered += 1);
+    state.send_modify(|state| state.answers.push(now()));
     stream.write_all(ANSWER.as_bytes()).await?;
     Ok(())
 }

@@ -85,12 +85,12 @@ impl Story {
         let text = format!("lb-1 drains web-1; all know; requests still open there: {open}");
         self.report.tell(&text, &span(ordered, now()));
 
-        let resumed = now();
         web_1.resume();
         let outcome = self.fleet.until(SOON * 2, |journal| journal.first(mark, "lb-1", drain_outcome)).await;
         let (confirmed, outcome) = outcome.ok_or("the drain of web-1 is not confirmed")?;
         let confirmations = outcome?;
-        let has_waited = open > 0 && confirmed >= resumed;
+        let (arrived, _) = web_1.requests_around(confirmed);
+        let has_waited = open > 0 && web_1.answers_by(confirmed) == arrived;
         let is_seen = has_waited && confirmations == self.alive.len();
         let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
         let measured = format!("{} after the order", span(ordered, confirmed));
