@@ -73,6 +73,41 @@
 //!
 //! Concepts, operation, a comparison with other systems and the protocol are in the book, `docs/` of the repository.
 //!
+//! # Logging
+//!
+//! A node logs through `tracing`. A warning asks you to act, and its field `error`, `fault` or `reason` has the cause. A
+//! recurring warning is repeated after one minute, again after ten more, and then hourly. Its field `times` has the count.
+//!
+//! Programs can rely on the following lines and spans. All have the field `node`. Lines and spans about a peer add `peer`, and
+//! its `zone` if it has one.
+//!
+//! | target, level | line or span | further fields |
+//! |---|---|---|
+//! | `phalanx::node`, info | `the node serves`, `the node has stopped` | `zone`, `address`, `cluster`, `epoch` |
+//! | `phalanx::membership`, info | `cluster event`, in the debug span `membership` | `event` |
+//! | `phalanx::membership`, debug | `a probe has ended`, in the span `probe` | `probe`, `ms`, `outcome` (`Answered`, `Reached`, `Failed`, `Void`) |
+//! | `phalanx::net`, debug | span `handshake` | `remote`, `dialled`, `result` |
+//! | | span `exchange` | `bytes` |
+//! | | span `message` | |
+//! | | `connection closed` | `code`, `name`, `reason`, `by_peer` |
+//!
+//! `examples/opentelemetry` in the repository exports the spans. A `tracing` layer may read from the cluster, but deadlocks if
+//! it changes the cluster's settings.
+//!
+//! [`Cluster::subscribe`] and `phalanx watch` report these events, which [`EventKind`] documents:
+//!
+//! | about | kinds |
+//! |---|---|
+//! | members | `node-join`, `node-leave`, `node-update`, `node-suspect`, `node-alive`, `node-dead`, `node-conflict` |
+//! | partitions | `zone-unreachable`, `zone-reachable`, `isolation-suspected`, `isolation-ended` |
+//! | state | `state-changed`, `synced`, `sync-switched`, `record-forged`, `record-quarantined`, `state-file-fault` |
+//! | certificates | `identity-expiring`, `identity-reload-failed`, `revocation-list-stale` |
+//! | this node | `cluster-started`, `cluster-stopped`, `cluster-handed-over`, `lagged` |
+//!
+//! `phalanx events` also has the kind `order`, which every agent logs at level `info` for each order and its end. Its fields
+//! are `what`, `who`, `node_id`, `why`, `timestamp` and `text`. An agent that starts does not log the orders that it finds in
+//! force.
+//!
 //! # Features
 //!
 //! | feature | default | |
@@ -234,18 +269,9 @@ pub mod for_command {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[doc = include_str!("../docs/getting-started.md")]
-    struct GettingStarted;
-    #[doc = include_str!("../docs/embedding.md")]
-    struct Embedding;
-    #[cfg(feature = "tower")]
-    #[doc = include_str!("../docs/pool.md")]
-    struct Pools;
+    #[cfg(all(feature = "control", feature = "testing", feature = "tower"))]
+    #[doc = include_str!("../docs/library.md")]
+    struct Library;
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
-    #[doc = include_str!("../docs/tables.md")]
-    struct Tables;
-    #[cfg(feature = "testing")]
-    #[doc = include_str!("../docs/testing.md")]
-    struct Testing;
 }

@@ -244,7 +244,7 @@ pub struct Config {
     /// A signed record keeps its writer's signature when relayed. A node refuses an altered or forged record and
     /// reports its sender ([`EventKind::RecordForged`](crate::EventKind::RecordForged)). Signing costs some 90 bytes
     /// per record on the wire and in memory, one signature when it is first sent, and one check at each node; see
-    /// SECURITY.md for figures and limits. Use the same value on all nodes and restart them together: nodes that
+    /// SECURITY.md for its limits. Use the same value on all nodes and restart them together: nodes that
     /// disagree about signing a type do not synchronise it. Nodes that share a certificate cannot sign records, since each
     /// could sign as any other.
     pub sign: Sign,

@@ -64,7 +64,8 @@ impl ControlClient {
                 "the request has more than {REQUEST_LEN_MAX} bytes; send less at a time"
             )));
         }
-        Ok(serde_json::from_slice(&line).map_err(|error| format!("no request: {error}; see docs/agent.md")))
+        Ok(serde_json::from_slice(&line)
+            .map_err(|error| format!("no request: {error}; see docs/control-socket.md")))
     }
 
     /// Writes one line of an answer; fails if it is not read in time.

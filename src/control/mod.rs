@@ -16,22 +16,22 @@
 //! ```
 //!
 //! Only the program's user and root may connect, unless [`Control::with_readers`] admits a group for reading.
-//! `docs/agent.md` in the repository describes the protocol.
+//! `docs/control-socket.md` in the repository describes the protocol.
 
 mod access;
 mod answer;
-#[allow(missing_docs, reason = "docs/agent.md describes the answers")]
+#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
 mod answers;
 mod apply;
 mod backends;
 mod balancers;
 mod certificates;
 mod client;
-#[allow(missing_docs, reason = "docs/backend-list.md describes the declarations")]
+#[allow(missing_docs, reason = "docs/backends.md describes the declarations")]
 mod declared;
 mod drains;
 mod entries;
-#[allow(missing_docs, reason = "docs/agent.md describes the events")]
+#[allow(missing_docs, reason = "docs/control-socket.md describes the events")]
 mod events;
 mod floor;
 mod history;
@@ -40,7 +40,7 @@ mod journal;
 pub mod json;
 mod latency;
 mod limits;
-#[allow(missing_docs, reason = "docs/agent.md describes the answers")]
+#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
 mod node_answers;
 mod open;
 mod path_lock;

@@ -1,4 +1,4 @@
-//! The control socket's requests (one JSON object per line, see `docs/agent.md`) and its default paths.
+//! The control socket's requests (one JSON object per line, see `docs/control-socket.md`) and its default paths.
 
 use std::{collections::BTreeMap, path::PathBuf};
 

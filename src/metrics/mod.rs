@@ -31,7 +31,7 @@
 //! ```
 //!
 //! Every counter of [`Stats`](crate::Stats) has a metric: `gossip.counters.probes_failed` is
-//! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists all metrics.
+//! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists the stable metrics.
 //!
 //! Each series has the label `node_id`, so that several nodes in one process stay apart. Counters continue when a
 //! `Cluster` stops and starts again. Labels that peers choose (zones and state types) have at most 64 values; further

@@ -1,4 +1,4 @@
-//! Tests that every statistic reaches the recorder and `docs/metrics.md`. `tests/api/metrics.rs` tests real nodes.
+//! Tests that every statistic reaches the recorder, and generates `docs/metrics.md`. `tests/api/metrics.rs` tests real nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -207,6 +207,27 @@ impl Recorder for Lister {
     }
 }
 
+/// The counters that keep their meaning. The others are diagnostic, and have only their `# HELP` lines.
+const STABLE_COUNTERS: [&str; 17] = [
+    "phalanx_claims_forged_total",
+    "phalanx_conflicts_total",
+    "phalanx_deaths_total",
+    "phalanx_identity_failed_renewals_total",
+    "phalanx_impersonations_total",
+    "phalanx_late_wakeups_total",
+    "phalanx_net_refused_total",
+    "phalanx_orders_refused_total",
+    "phalanx_orders_tolerated_total",
+    "phalanx_provider_panics_total",
+    "phalanx_records_accepted_total",
+    "phalanx_records_forged_total",
+    "phalanx_records_refused_total",
+    "phalanx_refutations_total",
+    "phalanx_signed_twice_total",
+    "phalanx_suspicions_total",
+    "phalanx_violations_total",
+];
+
 /// Renders the tables of `docs/metrics.md`, one per kind of metric.
 fn table() -> String {
     let recorder = Lister::default();
@@ -220,12 +241,16 @@ fn table() -> String {
         applied(node_id, &StateType::HEALTH, Duration::ZERO);
     });
     let listed = recorder.0.into_inner().unwrap();
+    for name in STABLE_COUNTERS {
+        assert!(listed.contains_key(name), "{name} is promised");
+    }
     let mut table = String::new();
     for section in ["Gauges", "Histograms", "Counters"] {
         writeln!(table, "\n## {section}\n\n| name | meaning |\n|---|---|").unwrap();
         for (name, (kind, about, labels)) in &listed {
             assert!(!kind.is_empty() && !about.is_empty(), "{name} is not described");
-            if *kind == section {
+            let is_stable = *kind != "Counters" || STABLE_COUNTERS.contains(&name.as_str());
+            if *kind == section && is_stable {
                 let labels = labels.iter().map(String::as_str).collect::<Vec<_>>().join(",");
                 let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
                 let about = about.trim_end_matches('.').replace('|', "\\|");

@@ -1,4 +1,4 @@
-//! The `tracing` targets, names and fields that `docs/log.md` promises.
+//! The `tracing` targets, names and fields that the crate's documentation promises.
 
 use std::{
     sync::{Arc, OnceLock, mpsc},

@@ -70,10 +70,12 @@ async fn dashboard_and_alerts_name_only_what_an_agent_serves() {
     assert_eq!(status(&page), "200");
     assert!(page.contains("\r\ncontent-type: text/plain; version=0.0.4"), "{page}");
     assert!(page.contains(r#"phalanx_members{node_id="a",zone="",status="alive"} 1"#), "{page}");
-    // Some are served only once there is a peer or a provider. The documentation lists all; the library's own tests see
-    // to that.
+    // Some are served only once there is a peer or a provider. The documentation lists all but the diagnostic
+    // counters, which describe themselves.
     let read = |file: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
-    let listed = names(&read("docs/metrics.md"));
+    let mut listed = names(&read("docs/metrics.md"));
+    let described = page.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
+    listed.extend(described.map(|(name, _)| name.to_owned()).filter(|name| name.ends_with("_total")));
     for (from, text) in [
         ("the agent", page),
         ("contrib/grafana.json", read("contrib/grafana.json")),

@@ -1,4 +1,9 @@
-"""Follows docs/deploying.md on test hosts, and checks what each section promises. `docs/try` runs this."""
+"""Follows docs/deploying.md on test hosts, and checks what each section promises. `docs/try` runs this.
+
+Each host is a set of namespaces with its own systemd, and clients send requests through all balancers. The test copies the folders
+itself, finds Prometheus installed, and upgrades to a later package of the same program. The README, docs/hosts.md and
+docs/troubleshooting.md are followed on the same fleet.
+"""
 
 import json
 import os
@@ -10,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import later
 import package
 import pods
 from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
@@ -17,6 +23,7 @@ from pages import Page
 from traffic import ALL, Clients, all_use, get, start_backends
 
 PROGRAMS = [
+    "curl",
     "dpkg-shlibdeps",
     "etcd",
     "haproxy",
@@ -34,6 +41,7 @@ ADDRESSES = {
     "ops-fra": "10.1.0.100",
     "ops-lon": "10.2.0.100",
     **{f"lb-{n}": f"10.{1 if n <= 4 else 2}.0.{n}" for n in range(1, 9)},
+    "lb-9": "10.1.0.9",
     "pod-1": "10.1.2.1",
     "pod-2": "10.1.2.2",
 }
@@ -41,10 +49,12 @@ ADDRESSES = {
 
 class Deployment:
     def __init__(self, hosts: dict[str, Host], packages: Path) -> None:
-        self.hosts, self.page = hosts, Page("docs/deploying.md", hosts)
+        self.hosts, self.newcomer = hosts, hosts["lb-9"]
+        first_hosts = [host for host in hosts.values() if host is not self.newcomer]
+        self.page = Page("docs/deploying.md", first_hosts)
         self.old, self.new = sorted(packages.iterdir())
         self.desk, self.operator = hosts["workstation"], hosts["ops-fra"]
-        self.balancers = [host for host in hosts.values() if host.name.startswith("lb-")]
+        self.balancers = [host for host in first_hosts if host.name.startswith("lb-")]
         self.fleet = [self.operator, hosts["ops-lon"], *self.balancers]
 
     def follow(self) -> None:
@@ -52,31 +62,35 @@ class Deployment:
         clients = Clients(self.balancers)
         self.install()
         self.observe()
-        self.page.follow("Drain a backend")
+        self.page.follow("Drain")
         drained = time.monotonic()
-        self.page.follow("The floor")
-        self.alert()
+        self.monitor()
+        later.roll(self.operator)
         self.upgrade()
         clients.stop()
         expect(clients.since(0) == ALL, f"no request fails: {clients.since(0)}")
         expect(clients.since(drained) == ALL - {"web-1"}, "no request reaches the drained backend")
         print(f"ok  {len(clients.answers)} requests: none failed, and none reached web-1 after its drain", flush=True)
+        self.use_masters()
         pods.start_api_server(self.desk)
         self.restart_all()
         self.page.follow("Afterwards")
-        self.page.finish()
         until("web-1 is back", lambda: all_use(ALL, self.balancers))
-        pods.follow(self.hosts)
+        pods.follow(self.page, self.hosts)
+        self.page.finish()
+        later.troubleshoot(self.hosts)
+        later.add_rebuild_and_retire(self.hosts)
         package.check_removal(self.balancers[0])
         package.check_sample(self.desk)
         print("ok  remove, reinstall and purge keep the key; the sample keeps its state", flush=True)
 
     def start_haproxies(self) -> None:
         start_backends()
-        for host in self.balancers:
+        hosts = [*self.balancers, self.newcomer]
+        for host in hosts:
             with host.path("/etc/haproxy/haproxy.cfg").open("a") as config:
                 config.write(self.page.text.split("```text\n")[1].split("```")[0])
-        at_once(self.balancers, lambda host: host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy"))
+        at_once(hosts, lambda host: host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy"))
 
     def install(self) -> None:
         shutil.copy(self.old, self.desk.path("."))
@@ -94,14 +108,14 @@ class Deployment:
 
     def observe(self) -> None:
         self.page.follow("Observe")
-        until("the agent says what it would do", lambda: "would" in self.balancers[0].sh("phalanx backends"))
         expect(all_use(ALL, self.balancers), "an observing agent changes nothing")
         expect("lacks the grant" in self.balancers[0].sh("phalanx drain web-2", 3), "a balancer gives no orders")
         self.page.follow("Let the agents steer")
         self.settle("ok")
 
-    def alert(self) -> None:
-        self.page.follow("Alerts")
+    def monitor(self) -> None:
+        self.page.follow("Monitor")
+        expect("<title>" in self.operator.sh("curl -fsS http://127.0.0.1:8946/"), "the live view is on")
         self.balancers[0].sh("phalanx freeze")
 
         def series(query: str) -> int:
@@ -112,11 +126,17 @@ class Deployment:
         self.balancers[0].sh("phalanx thaw")
 
     def upgrade(self) -> None:
-        for host in self.fleet:
+        for host in [*self.fleet, self.desk]:
             host.path(self.old.name).unlink()
             shutil.copy(self.new, host.path("."))
         self.page.follow("Upgrade")
         at_once(self.fleet, lambda host: host.sh("test /proc/$(pgrep -x phalanx)/exe -ef /usr/bin/phalanx"))
+
+    def use_masters(self) -> None:
+        self.page.follow("HAProxy's master socket")
+        self.settle("ok")
+        report = self.balancers[0].sh("runuser -u phalanx -- sh -ec 'test -w /run/haproxy-master.sock; phalanx doctor'")
+        expect("master" not in report, f"doctor has no complaint about the master: {report}")
 
     def restart_all(self) -> None:
         at_once(self.fleet, lambda host: host.sh("systemctl stop phalanx-agent haproxy"))

@@ -100,11 +100,12 @@ class Host:
         remove_group(self.group)
 
     def sh(self, script: str, code: int = 0) -> str:
-        """Runs commands as root, and stops at the first that fails."""
+        """Runs commands as root, as if through sudo, and stops at the first that fails."""
         path = f"PATH=/usr/sbin:/usr/bin:/sbin:/bin:{os.environ['PATH']}"
+        variables = [path, f"HOME={FOLDER}", "SUDO_USER=alice"]
         enter = ["timeout", str(LIMIT), "nsenter", "--all", "--target", str(self.init)]
         try:
-            return run(*enter, "env", "-iC", FOLDER, path, f"HOME={FOLDER}", "bash", "-eo", "pipefail", "-c", script, code=code)
+            return run(*enter, "env", "-iC", FOLDER, *variables, "bash", "-eo", "pipefail", "-c", script, code=code)
         except Failed as failure:
             raise Failed(f"on {self.name}, {failure}") from None
 

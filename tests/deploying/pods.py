@@ -1,4 +1,8 @@
-"""Follows docs/kubernetes.md with a real API server, and runs the manifest's containers in place of a kubelet."""
+"""Follows the section Kubernetes of docs/deploying.md with a real API server, which also admits the pod as `restricted`.
+
+This plays the kubelet for two pods: it runs each container's command, probe and hook with its user, variables and volumes, on a
+read-only root. No image is built or pulled, so the containers have the package's `phalanx` and Debian's HAProxy.
+"""
 
 import base64
 import json
@@ -29,13 +33,11 @@ def start_api_server(host: Host) -> None:
     """)
 
 
-def follow(hosts: dict[str, Host]) -> None:
-    page, desk, operator = Page("docs/kubernetes.md", hosts), hosts["workstation"], hosts["ops-fra"]
-    page.follow("List the backends")
+def follow(page: Page, hosts: dict[str, Host]) -> None:
+    desk, operator = hosts["workstation"], hosts["ops-fra"]
     until("the API server is ready", lambda: desk.sh("kubectl get --raw /readyz; kubectl get namespace default"))
     shutil.copy(ROOT / "contrib/kubernetes.yaml", desk.path("."))
-    page.follow("Start the pods")
-    page.finish()
+    page.follow("Kubernetes")
     spec = admitted_pod(desk)
     volumes = {volume["name"]: contents(desk, volume) for volume in spec["volumes"]}
     desk.sh("systemctl kill --signal KILL test-api test-etcd")
@@ -53,7 +55,7 @@ def follow(hosts: dict[str, Host]) -> None:
     until("a restarted agent syncs", lambda: json.loads(pods[0].sh(info))["info"]["synced"])
     expect(json.loads(pods[0].sh(info))["info"]["node_id"] == ids[0] != ids[1], "each pod keeps an id of its own")
     at_once(pods, lambda pod: stop_pod(pod, spec))
-    operator.sh("phalanx drain web-3 --wait 30 --strict")
+    operator.sh("phalanx drain web-3 --wait 30 --strict; phalanx undrain web-2 web-3")
     print("ok  two pods enrol, obey a drain and leave", flush=True)
 
 

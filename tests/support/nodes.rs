@@ -113,7 +113,7 @@ impl Log {
     }
 }
 
-/// The provider of docs/embedding.md.
+/// A provider that keeps weights in a map of its own.
 pub(crate) struct Weights(StateType, Mutex<BTreeMap<String, u32>>);
 
 impl Weights {

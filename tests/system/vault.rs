@@ -1,4 +1,4 @@
-//! Runs the code blocks of `docs/vault.md` against a real Vault on 127.0.0.1.
+//! Runs the recipe for Vault in `docs/certificates.md` against a real Vault on 127.0.0.1.
 
 use std::{env, fs, mem, net::SocketAddr, path::Path, process::Command};
 
@@ -13,7 +13,7 @@ use crate::support::{
     wait::until,
 };
 
-const PAGE: &str = include_str!("../../docs/vault.md");
+const PAGE: &str = include_str!("../../docs/certificates.md");
 const ROOT_TOKEN: &str = "root";
 const NODES: [&str; 2] = ["lb-1", "lb-2"];
 
@@ -47,7 +47,8 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
     is_refused("lb-2", "lb-1", "URI Subject Alternative Names");
 
     // This gives lb-2 a second valid certificate, which the revocation must find too.
-    vault.follow("Issuing by hand", "lb-2", &token);
+    let issued = vault.shell(&issue_by_hand("edge-nodes", "lb-2"), "lb-2", &token);
+    assert_eq!(issued.code, Some(0), "{}", issued.err);
     let [ca, issued] = ["lb-2/ca.pem", "lb-2/issued.pem"].map(|file| fs::read(desk.path(file)).unwrap());
     Identity::from_pem(&ca, &issued, &issued).unwrap();
 
@@ -67,6 +68,12 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
     an_expired_operator_is_revoked_only_with_its_intermediate(&vault);
 }
 
+/// A script that writes a new key with its chain to `issued.pem`.
+fn issue_by_hand(mount: &str, node: &str) -> String {
+    let request = format!("{mount}/issue/{node} uri_sans=spiffe://edge/node/{node} format=pem_bundle");
+    format!("umask 077\nvault write -field=certificate {request} >issued.pem")
+}
+
 fn a_plain_role_takes_no_grant_from_the_caller(vault: &Vault<'_>) {
     vault.run("openssl req -new -key node.pem -subj /OU=phalanx:operator -out asking.csr");
     for endpoint in ["issue/lb-1", "sign/lb-1 csr=@asking.csr"] {
@@ -81,7 +88,7 @@ fn a_plain_role_takes_no_grant_from_the_caller(vault: &Vault<'_>) {
 fn a_role_grants_only_under_an_intermediate_with_the_grant(vault: &Vault<'_>) {
     let grants_after = |script: &str, mount: &str| {
         vault.run(script);
-        vault.run(&vault.block("Issuing by hand", "ops-1").replace("edge-nodes", mount));
+        vault.run(&issue_by_hand(mount, "ops-1"));
         let [ca, issued] = ["lb-1/ca.pem", "lb-1/issued.pem"].map(|file| vault.desk.path(file));
         let Inspected::Certificate(leaf) = vault.inspect("issued.pem") else { panic!("no certificate") };
         [leaf.grants, Identity::from_pem_files(ca, &issued, &issued).unwrap().grants()]
@@ -185,7 +192,7 @@ impl<'a> Vault<'a> {
 
     /// Returns the code block under a heading of the page, with this node's id and directory.
     fn block(&self, heading: &str, node: &str) -> String {
-        let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
+        let (_, section) = PAGE.split_once(&format!("\n### {heading}\n")).unwrap();
         let (_language, code) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
         code.replace("lb-1", node).replace("/etc/phalanx/vault", self.desk.path(node).to_str().unwrap())
     }

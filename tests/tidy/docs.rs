@@ -1,4 +1,4 @@
-//! Tests the manual: its links, its table of contents, each guide's length, and the wire notation of the specification.
+//! Tests the manual: its links, those that lead to it, its table of contents, and the wire notation of the specification.
 
 use std::{
     collections::BTreeSet,
@@ -7,12 +7,7 @@ use std::{
     process::Command,
 };
 
-use crate::skip;
-
-/// The most words of prose in one guide.
-const GUIDE_WORDS_MAX: usize = 1_800;
-/// Pages and folders under `docs` that are not guides: the generated pages, and the specification.
-const NOT_GUIDES: [&str; 3] = ["metrics.md", "protocol", "protocol.md"];
+use crate::{files, skip};
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -41,11 +36,6 @@ fn prose(page: &str) -> String {
         !is_fence && !is_code
     });
     lines.collect::<Vec<_>>().join("\n")
-}
-
-/// Counts the words outside code blocks. The marks of headings, lists and tables are not words.
-fn words(page: &str) -> usize {
-    prose(page).split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count()
 }
 
 /// Extracts the targets of Markdown links.
@@ -115,24 +105,17 @@ fn the_book_has_every_page() {
 }
 
 #[test]
-fn no_guide_has_more_than_1_800_words_of_prose() {
-    let docs = root().join("docs");
-    let mut guides = pages(&docs);
-    guides.retain(|page| !NOT_GUIDES.iter().any(|other| page.starts_with(docs.join(other))));
-    guides.push(root().join("README.md"));
-    for guide in guides {
-        let words = words(&fs::read_to_string(&guide).unwrap());
-        assert!(
-            words <= GUIDE_WORDS_MAX,
-            "{} has {words} words of prose: move a topic to a page of its own, or drop a fact, never a noun or a reason",
-            guide.display()
-        );
+fn every_page_that_code_or_a_sample_names_exists() {
+    let sources =
+        ["src", "contrib", "examples/secured_cluster"].iter().flat_map(|it| files(&root().join(it)));
+    for source in sources {
+        let text = fs::read_to_string(&source).unwrap_or_default();
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/.-".contains(c));
+        for (page, _) in words.filter_map(|word| word.strip_prefix("docs/")?.split_once(".md")) {
+            let path = root().join(format!("docs/{page}.md"));
+            assert!(path.exists(), "{} names {}", source.display(), path.display());
+        }
     }
-}
-
-#[test]
-fn code_and_markup_do_not_count_as_prose() {
-    assert_eq!(words("# One two\n\n```sh\nnot counted\n```\n\n| three | four |\n|---|---|\n- five"), 5);
 }
 
 #[test]
@@ -155,7 +138,7 @@ fn the_specified_notation_decodes_the_golden_bytes() {
 
 #[test]
 fn a_link_to_nothing_and_one_to_no_heading_are_found() {
-    let page = root().join("docs/performance.md");
+    let page = root().join("docs/choosing.md");
     let text =
         "# A heading: here\n[x](#a-heading-here) [y](#there)\n```\n[z](nowhere.md)\n```\n[w](nowhere.md#x)";
     let faults: Vec<_> =

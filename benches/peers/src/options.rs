@@ -15,7 +15,7 @@ Runs the same work on phalanx and on what its users would pick instead, in turn.
   --nodes A,B         how many nodes; at least 4. Default: 8,32,64,128
   --rounds N          how often everything is done. Default: 2
   --keys A,B          how many keys a newcomer is given. Default: 100000,1000000
-  --out DIR           where performance.md and performance/peers.csv go. Default: the library's docs
+  --out DIR           where choosing.md and performance/peers.csv go. Default: the library's docs
   --list              only say what would run, and for how long
 
 pressure [RATE] gives one node of phalanx twice as much to write as nine can follow, and draws what comes of it.

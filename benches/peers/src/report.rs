@@ -118,14 +118,13 @@ impl Results {
         };
         let peers = ["chitchat", "memberlist", "foca"].map(locked).join(", ");
         let about = format!(
-            "{}, by\n\n```sh\ncargo run --release --manifest-path benches/peers/Cargo.toml -- {}\n```\n\non {}. `phalanx` {}, \
+            "{}, by\n\n```sh\ncargo run --release --manifest-path benches/peers/Cargo.toml -- {}\n```\n\non {}, with \
              {peers}, `serf` {}; {}.",
             machine::said("date", &["-u", "+%-d %B %Y"]),
             options.words.join(" "),
             machine::described(),
-            machine::said("git", &["describe", "--always", "--dirty"]),
             serf.unwrap_or("not installed"),
-            machine::said("rustc", &["--version"]),
+            machine::said("rustc", &["--version"]).split(" (").next().unwrap_or_default(),
         );
         let (systems, works) = (options.systems.clone(), options.works.clone());
         let (rows, faults) = (Vec::new(), Vec::new());
@@ -141,7 +140,7 @@ impl Results {
         println!("{}", self.table(|_, _| true));
         let table = self.table(|measure, size| HEADLINES.iter().any(|row| row.0 == measure && row.1 == size));
         let section = format!("{BEGIN}\n\nMeasured on {}\n\n{table}\n{}\n{END}", self.about, self.notes());
-        let path = out.join("performance.md");
+        let path = out.join("choosing.md");
         let page = fs::read_to_string(&path).unwrap_or_else(|_| format!("# Performance\n\n{BEGIN}{END}\n"));
         let (before, rest) = page.split_once(BEGIN).ok_or(format!("{}: no {BEGIN}", path.display()))?;
         let (_, after) = rest.split_once(END).ok_or(format!("{}: no {END}", path.display()))?;

@@ -4,7 +4,7 @@
 //! keeps other rolls out.
 
 mod claim;
-#[allow(missing_docs, reason = "docs/rolling.md describes the requests")]
+#[allow(missing_docs, reason = "docs/control-socket.md describes the requests")]
 pub(super) mod messages;
 mod plan;
 mod survey;

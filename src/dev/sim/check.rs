@@ -174,7 +174,7 @@ impl Checker {
         }
     }
 
-    /// Whether nodes may disagree on `record` until it expires: digests omit expiring records (SECURITY.md).
+    /// Whether nodes may disagree on `record` until it expires: digests omit expiring records.
     pub(crate) fn may_differ_for_a_while(&self, record: &SyncableState) -> bool {
         self.bad.as_ref().is_some_and(|bad| bad.may_bring_back(record))
     }

@@ -10,7 +10,7 @@ use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
 /// The tombstones of a guarded type that stay at any age. A joiner verifies that many signatures in under two seconds
-/// (SECURITY.md has the rate).
+/// (tools/README.md has the rate).
 const TOMBSTONES_KEPT: usize = 16_384;
 
 /// How a received order compares with the record under its key, whatever the version vector says.

@@ -182,7 +182,7 @@ impl AgentSettings {
         } = toml::from_str(&text).map_err(|error| {
             let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
             let fault = shown::whole(error.message().into());
-            format!("configuration {shown} line {line}: {fault}; see docs/agent.md")
+            format!("configuration {shown} line {line}: {fault}; see docs/configuration.md")
         })?;
         // Paths are relative to the file, like the node's.
         let dir = path.parent().unwrap_or(Path::new(""));

@@ -24,7 +24,8 @@ pub(super) fn list(answer: &BackendList) -> Report {
     let colon = if all.is_empty() { "" } else { ": " };
     let mut report = Report::new(format!("{}{colon}{}", plural(all.len(), "backend"), counts.join(", ")));
     if all.is_empty() {
-        report = report.next("phalanx backends add NAME HOST:PORT, or connect a balancer: docs/balancers.md");
+        report =
+            report.next("phalanx backends add NAME HOST:PORT, or connect a balancer: docs/configuration.md");
     }
     let mut sorted: Vec<_> = all.iter().collect();
     sort(&mut sorted);

@@ -15,7 +15,9 @@ pub(super) fn list(answer: &BalancerList) -> Report {
     let troubled = all.iter().filter(|row| row.condition != BalancerCondition::Ok).count();
     let empty = all.iter().filter(|row| row.level != SummaryLevel::Ok).count();
     let report = match (plural(all.len(), "balancer"), troubled) {
-        (count, _) if all.is_empty() => Report::new(count).next("connect one: docs/balancers.md"),
+        (count, _) if all.is_empty() => {
+            Report::new(count).next("connect one: docs/haproxy.md, envoy.md or templates.md")
+        }
         (count, 0) if empty > 0 => Report::new(format!("{count}: {empty} without a backend for some pool")),
         (count, 0) => Report::new(format!("{count}: all answer, obey and are up to date")),
         (count, _) => Report::new(format!("{count}: {troubled} not following the fleet")),

@@ -177,7 +177,7 @@ Examples:
         /// End the connections that are still open after this long, where the balancer can
         #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
         then_close: Option<std::time::Duration>,
-        /// Exit with code 1 if a lost node has never confirmed, instead of only naming it
+        /// Wait until old workers have exited, and exit with code 1 if a lost node has never confirmed
         #[arg(long, requires = "wait")]
         strict: bool,
         /// Cancel the order automatically after this long
@@ -232,7 +232,8 @@ Example:
     },
     /// Set a backend's weight, relative to the others in its pool
     ///
-    /// The answer says what share of the requests results.
+    /// The answer says what share of the requests results. `default` returns to the weight of an applied file; if
+    /// `phalanx apply` has never changed the backend, only with the next one.
     #[command(override_usage = "phalanx weight [OPTIONS] <BACKEND>... <WEIGHT>")]
     #[command(after_help = "\
 Examples:
@@ -490,7 +491,7 @@ pub(crate) struct ApplyOptions {
     /// Also remove the backends and rules that the file lacks, except the backends of sources
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Check the file and show the changes, but make none
+    /// Check the file and show the changes, but make none; this needs no grant
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Prune even by a file that has no backend

@@ -85,7 +85,7 @@ impl TemplateSettings {
         let text = TemplateSource::parsed(&self.source)?;
         if self.loaded.is_some() && !text.contains("revision") {
             return Err(format!(
-                "template {}: `loaded` needs {{{{ revision }}}} in it; see docs/draining.md",
+                "template {}: `loaded` needs {{{{ revision }}}} in it; see docs/templates.md",
                 self.source.display()
             ));
         }

@@ -1,4 +1,7 @@
 //! A template's source file and the values that it can use. An edit goes live only once it is complete.
+//!
+//! An edit is rejected if it is empty, cannot be parsed, or no longer uses any backend. The previous template then stays in
+//! use.
 
 use std::{
     collections::BTreeSet,
@@ -160,7 +163,7 @@ fn text_of(path: &Path) -> Result<String, String> {
 fn usable(path: &Path, text: &str) -> Result<Template, String> {
     let shown = path.display();
     if text.trim().is_empty() {
-        return Err(format!("template {shown}: it is empty; see docs/balancers.md"));
+        return Err(format!("template {shown}: it is empty; see docs/templates.md"));
     }
     Template::parse(text).map_err(|fault| format!("template {shown} {fault}"))
 }
