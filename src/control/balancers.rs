@@ -158,6 +158,8 @@ fn row(node: &NodeInfo, name: &str, BalancerStatus { condition, why }: BalancerS
 pub(super) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
     let seen = service.shared.everywhere.ask(fleet).await?;
+    // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave the balancer `unattended`.
+    fleet.share_record(service.cluster());
     let known = BalancerRecords::of(service.cluster(), fleet);
     let mut balancers = rows(&known);
     balancers.retain(|row| !seen.nodes.contains_key(row.node_id.as_str()));

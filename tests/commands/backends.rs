@@ -8,7 +8,7 @@ use std::{
 
 use phalanx::{
     Cluster, control,
-    lb::{BackendState, Drain, Fleet},
+    lb::{BackendState, BalancerCondition, BalancerStatus, Drain, Fleet},
 };
 use serde_json::{Value, json};
 
@@ -75,6 +75,22 @@ async fn a_program_opens_the_socket_and_the_commands_work_there() {
     control.close().await;
     assert!(!desk.path(socket).exists());
     command(&["members"], 4);
+    cluster.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_condition_that_balancers_has_shown_is_in_the_nodes_record() {
+    let desk = Desk::new();
+    let cluster = started(node(&authority(), "lb-1", &[])).await;
+    let fleet = Fleet::attach(&cluster).unwrap();
+    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock")).await.unwrap();
+    let balancer = fleet.balancer("haproxy");
+    for why in ["first reason", "second reason"] {
+        balancer.report_silence(BalancerStatus::new(BalancerCondition::Stopped, why));
+        until("it is shown", || run(&desk, "sock", &["balancers"]).out.contains(why)).await;
+        let record = output(&desk, "sock", &["get", "lb-balancers", "--json"], 0);
+        assert!(record.contains(why), "{record}");
+    }
     cluster.stop().await.unwrap();
 }
 
