@@ -46,7 +46,7 @@ await ending(async () => {
   await shows("the clients are connected", "#balancer-rows", /lb-ams-2\S+\s+ok\s+ams\s+31/);
   backends.find(({ name }) => name === "api-17").server.close();
   await ask("drain", "web-8", "--why", "kernel update");
-  await shows("a backend is down", "#backend-rows", /api-17\s+down/);
+  await shows("a backend is down at every balancer", "#verdict", /1 backend down: api-17/);
   await shows("the drain is unknown at one balancer", "#backend-rows", /Unknown at lb-fra-3.*: drained/s);
   await shows("all are alive", "#verdict", /all 12 nodes alive/);
   mkdirSync(shots, { recursive: true });
