@@ -17,6 +17,7 @@ def build(out: Path, revision: int) -> None:
 def check_unconfigured(host: Host) -> None:
     expect(host.sh(STATE) == "inactive\n", "an unconfigured service neither runs nor fails")
     expect("/etc/phalanx/token" in host.sh("phalanx doctor", 1), "doctor finds the sample, and misses its token")
+    expect("systemctl start phalanx-agent" in host.sh("phalanx members", 4), "a command advises starting the service")
     complaints = host.sh("dpkg --verify phalanx; systemd-analyze verify phalanx-agent.service 2>&1")
     expect(not complaints, f"no complaint, but: {complaints}")
     expect("EXAMPLE" in host.sh("man phalanx drain"), "the manual has examples")
