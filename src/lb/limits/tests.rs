@@ -85,6 +85,7 @@ async fn a_dropped_lease_and_a_cancelled_wait_leave_nothing_behind() {
     let (_fleet, limits) = start(3, 3).await;
     let one = Concurrency::new(1).strict();
     assert!(limits[2].acquire_within("a", one, WAIT).now_or_never().is_none());
+    sleep(WAIT).await; // a request that collides with the cancelled one's round may be denied
     let lease = limits[0].acquire_within("a", one, WAIT).await.unwrap();
     assert!(limits[1].acquire_within("a", one, WAIT).await.is_none());
     drop(lease);
