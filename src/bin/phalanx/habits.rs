@@ -18,8 +18,11 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
         Ok(matches) => return Ok(matches),
         Err(error) => error,
     };
+    if !error.use_stderr() {
+        return Err(error); // the help or the version
+    }
     let Some(at) = command_position(arguments) else { return Err(error) };
-    let Some(shorter) = without_list(arguments, at).filter(|_| error.use_stderr()) else {
+    let Some(shorter) = without_list(arguments, at) else {
         return Err(with_better_tip(error, &arguments[at].to_string_lossy()));
     };
     let matches = help::command().try_get_matches_from(shorter)?;
