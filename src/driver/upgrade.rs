@@ -112,7 +112,9 @@ impl Predecessor {
 /// Waits for the port to be free: a child being forked briefly shares the old process's socket.
 fn await_port(address: SocketAddr) {
     let begun = clock::monotonic();
-    while UdpSocket::bind(address).is_err() && begun.elapsed() < PORT_FREE {
+    while UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+        && begun.elapsed() < PORT_FREE
+    {
         std::thread::park_timeout(Duration::from_millis(1));
     }
 }

@@ -55,7 +55,7 @@ impl ReadyFile {
         let content = fs::read_to_string(path).unwrap_or_default();
         let port = content.trim_end().rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if let Some(port) = port
-            && UdpSocket::bind((host, port)).is_err()
+            && UdpSocket::bind((host, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
         {
             return Ok(());
         }
@@ -98,5 +98,19 @@ mod tests {
         fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap(); // the temporary name of `ready`
         let file = ReadyFile::write(&dir.path().join("ready.lb-1"), "lb-1", "127.0.0.1:1").unwrap();
         assert_eq!(fs::read_to_string(&file.path).unwrap(), "lb-1 127.0.0.1:1\n");
+    }
+
+    #[test]
+    fn an_old_file_is_kept_only_if_its_port_is_in_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ready");
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        fs::write(&path, format!("lb-1 {address}\n")).unwrap();
+        ReadyFile::make_room(&path, address.ip()).unwrap();
+        assert!(path.exists());
+        // Not even root can bind a link-local address without its interface.
+        ReadyFile::make_room(&path, "fe80::1".parse().unwrap()).unwrap();
+        assert!(!path.exists());
     }
 }
