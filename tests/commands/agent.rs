@@ -7,19 +7,19 @@ use std::{
     os::{
         fd::OwnedFd,
         unix::{
-            fs::PermissionsExt,
+            fs::{MetadataExt, PermissionsExt},
             net::{UnixDatagram, UnixStream},
         },
     },
-    path::Path,
     process::{Command, Stdio},
 };
 
+use phalanx::control::Control;
 use serde_json::json;
 
 use crate::support::{
     agents::Desk,
-    nodes::id,
+    nodes::{id, node, started},
     process::{Outcome, Process, outcome},
     skip::skip,
     wait::{LIMIT, until},
@@ -402,34 +402,13 @@ async fn an_agent_that_fails_ends_also_where_nobody_reads_why() {
 }
 
 #[tokio::test]
-async fn a_foreign_user_is_turned_away_at_both_ends() {
+async fn a_program_opens_its_socket_to_readers() {
     let desk = Desk::new();
-    let agent = desk.start("lb-1", &[]).await;
-    let as_nobody = |program: &str, arguments: &[&str]| {
-        let mut command = Command::new("setpriv");
-        command.args(["--reuid=65534", "--regid=65534", "--clear-groups", program]).args(arguments);
-        command
-    };
-    if !as_nobody("true", &[]).status().is_ok_and(|status| status.success()) {
-        return skip("only root can run a command as another user, with setpriv");
-    }
-    // The build directory may be unreadable for other users.
-    let open = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
-    let program = desk.path("phalanx");
-    fs::copy(env!("CARGO_BIN_EXE_phalanx"), &program).unwrap();
-    open(desk.dir.path(), 0o755);
-    let ask = || {
-        let mut command = as_nobody(program.to_str().unwrap(), &["info", "--socket"]);
-        outcome(&command.arg(&agent.socket).output().unwrap())
-    };
-    let output = ask();
-    assert_eq!(output.code, Some(4), "{}", output.err);
-    assert!(output.err.contains("another user's"), "{}", output.err);
-    open(&agent.socket, 0o666);
-    let output = ask();
-    assert_eq!(output.code, Some(3), "{}", output.err);
-    assert!(output.err.contains("user 65534 may not control the agent of user 0"), "{}", output.err);
-    assert_eq!(desk.json(&agent, &["info"])["info"]["status"], "running");
+    let cluster = started(node(&desk.authority, "lb-1", &[])).await;
+    let (group, path) = (desk.dir.path().metadata().unwrap().gid(), desk.path("program.sock"));
+    let _serving = Control::new(&cluster).with_readers(group).serve(&path).await.unwrap();
+    let file = path.metadata().unwrap();
+    assert_eq!((file.gid(), file.mode() & 0o777), (group, 0o660));
 }
 
 #[tokio::test]
@@ -536,6 +515,7 @@ fn the_example_configuration_is_one_that_an_agent_starts_with() {
     desk.authority.issue(&id("lb-2")).unwrap().write_to(desk.path("etc/state/tls")).unwrap();
     desk.authority.write_crl_with_issuers(desk.path("etc/state/tls/crl.pem")).unwrap();
     let example = include_str!("../../contrib/agent.toml").replace("/var/lib/phalanx", "state");
+    let example = example.replace("/run/phalanx/", ""); // only root may write there
     // Once as shipped and once with its commented settings, except those that need a missing file, group or feature.
     let is_usable = |setting: &str| {
         !setting.contains("tls.crl")

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    process::Command,
     time::{Duration, SystemTime},
 };
 
@@ -18,7 +17,6 @@ use crate::support::{
     nodes::{Log, config, fleet_of, id, node, started, text},
     openssl::{AUTHORITY, OpenSsl},
     process::outcome,
-    skip::skip,
     wait::until,
 };
 
@@ -238,30 +236,6 @@ fn a_validity_capped_by_the_authority_is_reported() {
     let renewed = run("node renew lb-1 --out lb-1 --days 7 --json");
     assert!(renewed["not_after"].as_str().unwrap() > issued["not_after"].as_str().unwrap(), "{renewed}");
     assert!(renewed["note"].as_str().unwrap().starts_with("asked for 7 days"), "{renewed}");
-}
-
-#[test]
-fn a_key_on_a_read_only_mount_gets_a_remedy_that_works_there() {
-    let desk = Desk::new();
-    desk.configure("lb-1", "bind-port = 0", "");
-    // As Kubernetes mounts a secret: 0644, links into a directory of the moment, nothing can be changed.
-    let script = "mkdir mounted && mount -t tmpfs none mounted && cp -r lb-1 mounted/..now && chmod 644 mounted/..now/key.pem
-        ln -s ..now mounted/..data && ln -s ..data/key.pem mounted/key.pem && mount -o remount,bind,ro mounted
-        ! chmod 600 mounted/key.pem 2>/dev/null && sed -i s,lb-1/key.pem,mounted/key.pem, lb-1.toml
-        exec \"$0\" doctor --config lb-1.toml";
-    let mut shell = Command::new("unshare");
-    shell.args(["-m", "sh", "-ec", script, env!("CARGO_BIN_EXE_phalanx")]).current_dir(desk.dir.path());
-    let told = outcome(&shell.output().unwrap());
-    if told.err.contains("unshare") || told.err.contains("mount:") {
-        return skip(&format!("this user may not mount anything: {}", told.err.trim()));
-    }
-    assert!(
-        told.out.contains("defaultMode: 0400") && told.out.contains("fsGroup"),
-        "{}{}",
-        told.out,
-        told.err
-    );
-    assert!(!told.out.contains("run: chmod"), "{}", told.out);
 }
 
 #[tokio::test]

@@ -26,7 +26,6 @@ mod limits;
 mod mistakes;
 mod network;
 mod orders;
-mod readers;
 mod roles;
 mod roll;
 mod rolling;

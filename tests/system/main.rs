@@ -16,5 +16,6 @@ mod skipping;
 mod sources;
 #[path = "../support/mod.rs"]
 mod support;
+mod users;
 mod vault;
 mod years;

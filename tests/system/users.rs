@@ -1,17 +1,14 @@
-//! The control socket under `socket-readers`, with an agent and commands that run as different users.
+//! Agents and commands that run as different users, as under `socket-readers`, or with mounts of their own.
 
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink},
+    os::unix::fs::{PermissionsExt as _, chown, lchown, symlink},
     process::{Command, Stdio},
 };
 
-use phalanx::control::Control;
-
 use crate::support::{
     agents::{Agent, Desk},
-    nodes::{node, started},
     process::{Process, outcome},
     skip::skip,
     wait::until,
@@ -176,11 +173,51 @@ fn a_group_that_cannot_be_admitted_is_reported() {
 }
 
 #[tokio::test]
-async fn a_program_opens_its_socket_to_readers() {
+async fn a_foreign_user_is_turned_away_at_both_ends() {
+    let Some(host) = SharedDesk::new() else { return };
+    let agent = host.0.start("lb-2", &[]).await;
+    let refusal = host.run(STRANGER, "info --socket lb-2.sock", 4);
+    assert!(refusal.contains("another user's"), "{refusal}");
+    host.set_mode("lb-2.sock", 0o666);
+    let refusal = host.run(STRANGER, "info --socket lb-2.sock", 3);
+    assert!(refusal.contains("user 61003 may not control the agent of user 0"), "{refusal}");
+    assert_eq!(host.0.json(&agent, &["info"])["info"]["status"], "running");
+}
+
+#[test]
+fn a_key_on_a_read_only_mount_gets_a_remedy_that_works_there() {
     let desk = Desk::new();
-    let cluster = started(node(&desk.authority, "lb-1", &[])).await;
-    let (group, path) = (desk.dir.path().metadata().unwrap().gid(), desk.path("program.sock"));
-    let _serving = Control::new(&cluster).with_readers(group).serve(&path).await.unwrap();
-    let file = path.metadata().unwrap();
-    assert_eq!((file.gid(), file.mode() & 0o777), (group, 0o660));
+    desk.configure("lb-1", "bind-port = 0", "");
+    // As Kubernetes mounts a secret: 0644, links into a directory of the moment, nothing can be changed.
+    let script = "mkdir mounted && mount -t tmpfs none mounted && cp -r lb-1 mounted/..now && chmod 644 mounted/..now/key.pem
+        ln -s ..now mounted/..data && ln -s ..data/key.pem mounted/key.pem && mount -o remount,bind,ro mounted
+        ! chmod 600 mounted/key.pem 2>/dev/null && sed -i s,lb-1/key.pem,mounted/key.pem, lb-1.toml
+        exec \"$0\" doctor --config lb-1.toml";
+    let mut shell = Command::new("unshare");
+    shell.args(["-m", "sh", "-ec", script, env!("CARGO_BIN_EXE_phalanx")]).current_dir(desk.dir.path());
+    let told = outcome(&shell.output().unwrap());
+    if told.err.contains("unshare") || told.err.contains("mount:") {
+        return skip(&format!("this user may not mount anything: {}", told.err.trim()));
+    }
+    assert!(
+        told.out.contains("defaultMode: 0400") && told.out.contains("fsGroup"),
+        "{}{}",
+        told.out,
+        told.err
+    );
+    assert!(!told.out.contains("run: chmod"), "{}", told.out);
+}
+
+#[test]
+fn the_runner_of_ci_drops_root_and_shows_only_the_checkout_of_a_closed_folder() {
+    let Some(host) = SharedDesk::new() else { return };
+    fs::create_dir_all(host.0.path("checkout/src")).unwrap();
+    host.0.write("checkout/src/file", "text\n");
+    host.set_mode("checkout", 0o700);
+    host.set_mode("", 0o700);
+    let mut runner = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/unprivileged"));
+    runner.args(["/bin/sh", "-c", "id -u; ulimit -Hn; cat \"$PWD/src/file\"; ls .."]);
+    let ran = outcome(&runner.current_dir(host.0.path("checkout")).output().unwrap());
+    assert_eq!(ran.out, "61000\n1024\ntext\ncheckout\n", "{}", ran.err);
+    assert_eq!(host.0.path("").metadata().unwrap().permissions().mode() & 0o777, 0o700);
 }
