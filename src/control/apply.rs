@@ -26,7 +26,7 @@ use crate::{
     lb::{
         Backend, Fleet, LimitRule,
         backends::{EntryField, EntryOwner, EntryWrite, Listing},
-        fleet::PoolChange,
+        fleet::{FloorAnswers, PoolChange},
         typed_limits,
     },
     util::shown,
@@ -147,7 +147,9 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     }
     request.backends = Vec::new(); // the writes need their memory
     fleet.backends().check_room(&writes)?;
-    let passed = floor::check(service, &PoolChange::of(&writes, true), request.below_floor).await?;
+    let passed =
+        floor::check(service, &PoolChange::of(&writes, true), FloorAnswers::default(), request.below_floor)
+            .await?;
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
         // Balancers apply the writes one by one, and a pool must not be empty in between.

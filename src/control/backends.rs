@@ -17,7 +17,6 @@ use super::{
     drains::{self, DrainRequest, Strictness},
     entries::{self, EntryEdit, EntryOrder},
     events::{BackendChange, GoneBackend},
-    floor,
     json::moment,
     protocol::Request,
     refusal::{Refusal, sent},
@@ -25,7 +24,7 @@ use super::{
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
-    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet},
+    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, fleet::FloorAnswers},
     util::clock,
 };
 
@@ -61,7 +60,7 @@ pub(super) async fn answer(
             let mut values = Backend { address, weight, zone, ..Backend::default() };
             values.set_pools(pool.into_iter().chain(other_pools));
             let edit = EntryEdit { order: EntryOrder::Add(values, labels), who, below_floor };
-            sent(entries::edit(service, &[OrderTarget::new(backend)], &edit).await)
+            sent(entries::edit(service, &[OrderTarget::new(backend)], FloorAnswers::default(), &edit).await)
         }
         Request::RemoveBackend { backend, who, below_floor } => {
             sent(entries::remove(service, &backend, &who, below_floor).await)
@@ -121,12 +120,17 @@ async fn change(
     purpose: Purpose,
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
-    entries::edit(service, &targets::resolve(service, named, purpose).await?, edit).await
+    let fleet = service.fleet()?;
+    let takes_out = |key: &str| edit.switches_off(fleet, key);
+    let (targets, floors) = targets::resolve_with_floors(service, named, purpose, &takes_out).await?;
+    entries::edit(service, &targets, floors, edit).await
 }
 
 async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal> {
-    let targets = targets::resolve(service, named, Purpose::Give { force: true }).await?;
-    let (margins, _) = service.fleet()?.margins_everywhere(service.cluster(), &floor::taking(&targets)).await;
+    let (targets, floors) =
+        targets::resolve_with_floors(service, named, Purpose::Give { force: true }, &|_| true).await?;
+    let (margins, _) =
+        service.fleet()?.margins_everywhere(service.cluster(), &targets::taking(&targets), floors).await;
     Ok(MarginList { margins })
 }
 

@@ -208,12 +208,14 @@ impl GivenOrders {
         request: &DrainRequest,
         purpose: Purpose,
     ) -> Result<(), Refusal> {
-        let mut targets = targets::resolve(service, &request.named, purpose).await?;
+        let fleet = service.fleet()?;
+        let takes_out = |key: &str| fleet.drains().status(key).orders.is_empty();
+        let (mut targets, floors) =
+            targets::resolve_with_floors(service, &request.named, purpose, &takes_out).await?;
         let known: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
         targets.retain(|target| !known.contains(&target.key));
-        let fleet = service.fleet()?;
-        let new = targets.iter().filter(|target| fleet.drains().status(&target.key).orders.is_empty());
-        let mut passed = floor::check(service, &floor::taking(new), request.drain.below_floor).await?;
+        let change = targets::taking(targets.iter().filter(|target| takes_out(&target.key)));
+        let mut passed = floor::check(service, &change, floors, request.drain.below_floor).await?;
         self.passed.emptied.append(&mut passed.emptied);
         self.passed.silent.append(&mut passed.silent);
         for target in targets {

@@ -21,7 +21,7 @@ use crate::{
     lb::{
         Backend, Backends, BalancerView, Fleet,
         backends::{Author, EntryField, EntryOwner, EntryWrite},
-        fleet::{BalancerRecords, PoolChange},
+        fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
     util::{clock, shown},
 };
@@ -45,6 +45,10 @@ pub(super) enum EntryOrder {
 }
 
 impl EntryEdit {
+    pub(super) fn switches_off(&self, fleet: &Fleet, name: &str) -> bool {
+        self.write_for(fleet, name).is_ok_and(|write| write.switches_off())
+    }
+
     fn write_for(&self, fleet: &Fleet, name: &str) -> Result<EntryWrite, Refusal> {
         Backends::check_name(name)?;
         let old = fleet.backends().listing(name);
@@ -121,6 +125,7 @@ fn add(
 pub(super) async fn edit(
     service: &Service,
     targets: &[OrderTarget],
+    floors: FloorAnswers,
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let cluster = service.cluster();
@@ -136,8 +141,8 @@ pub(super) async fn edit(
     }
     let mut change = PoolChange::of(&writes, false);
     let off = targets.iter().zip(&writes).filter(|(_, write)| write.switches_off());
-    change.taken = floor::taking(off.map(|(target, _)| target)).taken;
-    let passed = floor::check(service, &change, edit.below_floor).await?;
+    change.taken = targets::taking(off.map(|(target, _)| target)).taken;
+    let passed = floor::check(service, &change, floors, edit.below_floor).await?;
     if edit.below_floor {
         for (name, _) in &change.removed {
             fleet.waive_floor(name)?;
@@ -254,7 +259,8 @@ pub(super) async fn remove(
         return Err(Refusal::Unknown { backend: name.into(), near, can_force: false });
     }
     let change = PoolChange { removed: vec![(name.into(), None)], ..PoolChange::default() };
-    let floor::Passed { emptied, silent } = floor::check(service, &change, below_floor).await?;
+    let floor::Passed { emptied, silent } =
+        floor::check(service, &change, FloorAnswers::default(), below_floor).await?;
     let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
     if below_floor {
         fleet.remove_below_floor(name)?;

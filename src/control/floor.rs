@@ -2,10 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{Service, refusal::Refusal, targets::OrderTarget};
+use super::{Service, refusal::Refusal};
 use crate::{
     NodeId,
-    lb::{PoolMargin, fleet::PoolChange},
+    lb::{
+        PoolMargin,
+        fleet::{FloorAnswers, PoolChange},
+    },
 };
 
 /// The consequences of an order that the floor has let pass.
@@ -17,25 +20,14 @@ pub(super) struct Passed {
     pub(super) silent: BTreeSet<NodeId>,
 }
 
-/// The change of an order that takes these targets out.
-pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> PoolChange {
-    let mut change = PoolChange::default();
-    for OrderTarget { key, servers } in targets {
-        if servers.is_empty() {
-            change.taken.push((key.clone(), None));
-        }
-        change.taken.extend(servers.iter().map(|server| (server.name.clone(), Some(server.pool.clone()))));
-    }
-    change
-}
-
-/// Refuses an order that would cross the floor of any balancer.
+/// Refuses an order that would cross the floor of any balancer. Uses the `answers` if they are on this change.
 pub(super) async fn check(
     service: &Service,
     change: &PoolChange,
+    answers: FloorAnswers,
     below_floor: bool,
 ) -> Result<Passed, Refusal> {
-    let (mut margins, silent) = service.fleet()?.margins_everywhere(service.cluster(), change).await;
+    let (mut margins, silent) = service.fleet()?.margins_everywhere(service.cluster(), change, answers).await;
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
         margins.retain(|margin| margin.crosses_floor);
         let backends = change.losses().map(|(name, _)| name.clone()).collect();

@@ -4,17 +4,26 @@
 //! names. Only otherwise is it written for a [scope](PoolServer::scopes). Unknown names are refused with a suggestion,
 //! because an order for a misspelt name would silently do nothing.
 
+mod search;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::search::{FoundServers, ServerSearch};
 use super::{Service, open::BalancerReports, refusal::Refusal};
 use crate::{
-    NodeId, config,
-    lb::{Backend, Fleet, PoolServer},
+    config,
+    lb::{
+        Backend, Fleet, PoolServer,
+        fleet::{FloorAnswers, PoolChange},
+    },
     util::shown,
 };
 
 /// The most words of one order. Each is compared with every server.
 pub(super) const WORDS_MAX: usize = 1_000;
+
+/// A test of whether an order takes the target with this key out of use, so that floors apply.
+type TakesOut<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 /// The backends as a request names them.
 pub(super) struct Named {
@@ -79,20 +88,49 @@ impl OrderTarget {
     }
 }
 
+/// The change of an order that takes these targets out.
+pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> PoolChange {
+    let mut change = PoolChange::default();
+    for OrderTarget { key, servers } in targets {
+        if servers.is_empty() {
+            change.taken.push((key.clone(), None));
+        }
+        change.taken.extend(servers.iter().map(|server| (server.name.clone(), Some(server.pool.clone()))));
+    }
+    change
+}
+
 /// Returns the targets in the order of the words: at least one, unless the purpose is to extend an order.
 pub(super) async fn resolve(
     service: &Service,
     named: &Named,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    match look_up(service, named, purpose).await {
+    Ok(resolve_with_floors(service, named, purpose, &|_| false).await?.0)
+}
+
+/// Returns the targets as [`resolve`] does, and the answers on floors that have come in the same round trip.
+pub(super) async fn resolve_with_floors(
+    service: &Service,
+    named: &Named,
+    purpose: Purpose,
+    takes_out: TakesOut<'_>,
+) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
+    match look_up(service, named, purpose, takes_out).await {
         // The search for an unknown word has made the agents read their balancers, where it may be new.
-        Err(Refusal::Unknown { .. } | Refusal::Mistaken { .. }) => look_up(service, named, purpose).await,
+        Err(Refusal::Unknown { .. } | Refusal::Mistaken { .. }) => {
+            look_up(service, named, purpose, takes_out).await
+        }
         found => found,
     }
 }
 
-async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
+async fn look_up(
+    service: &Service,
+    named: &Named,
+    purpose: Purpose,
+    takes_out: TakesOut<'_>,
+) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     let fleet = service.fleet()?;
     if named.words.len() > WORDS_MAX {
         return Err(format!("an order names at most {WORDS_MAX} backends; give several").into());
@@ -104,7 +142,8 @@ async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<V
             found => words.extend(found.unwrap_or_default()),
         }
     }
-    let (all, silent) = servers(service, fleet, &words).await;
+    let search = ServerSearch { service, fleet, words: &words, purpose, takes_out };
+    let FoundServers { all, silent, floors } = search.run().await;
     if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
     }
@@ -142,7 +181,7 @@ async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<V
             }
         }
     }
-    Ok(targets)
+    Ok((targets, floors))
 }
 
 /// The other entries that a pool has for the address of one of these. They are the same backend, and follow its orders.
@@ -182,46 +221,6 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
     }
     let near = near(zone, &zones).map(|zone| format!("--zone {zone}"));
     Err(Refusal::Unknown { backend, near, can_force: false })
-}
-
-/// The servers that the words mean at any balancer or in the list, with all others of the same names, and the nodes
-/// whose answer is missing.
-async fn servers(
-    service: &Service,
-    fleet: &Fleet,
-    words: &[String],
-) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
-    let of_list = |name: &str| fleet.backends().get(name).unwrap_or_default().servers(name);
-    let (mut servers, silent) = fleet.servers_everywhere(service.cluster(), words).await;
-    let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
-    names.extend(words.iter().filter(|word| !of_list(word).is_empty()).cloned());
-    // Only a word that is no name costs a search of the list.
-    let others: Vec<_> = words.iter().filter(|word| !names.contains(*word)).collect();
-    if !others.is_empty() {
-        names.extend(fleet.backends().select(|name, it| {
-            let means = |server: &PoolServer, word: &String| {
-                server.is_meant_by(word) || it.entry.address.as_ref() == Some(word)
-            };
-            let is_meant = |server: &PoolServer| others.iter().any(|word| means(server, word));
-            it.entry.servers(name).iter().any(is_meant).then(|| name.to_owned())
-        }));
-    }
-    // A name that was found by an address may be another machine at a balancer that lacks that address.
-    let further = Vec::from_iter(&names - &words.iter().cloned().collect());
-    if !further.is_empty() {
-        servers.extend(fleet.servers_everywhere(service.cluster(), &further).await.0);
-    }
-    // The list decides on the address in its pools, even if a balancer has not followed yet.
-    let as_listed = |server: &PoolServer| {
-        of_list(&server.name).into_iter().find(|it| it.pool.is_empty() || it.pool == server.pool)
-    };
-    let follow = |server: PoolServer| match as_listed(&server) {
-        Some(PoolServer { address, host, .. }) => {
-            PoolServer { address: address.or(server.address), host, ..server }
-        }
-        None => server,
-    };
-    (servers.into_iter().map(follow).chain(names.iter().flat_map(|name| of_list(name))).collect(), silent)
 }
 
 /// The standing orders that a word ends: its own, and those for scopes of the one machine that has this name.

@@ -9,11 +9,14 @@ use super::{
 use crate::{
     NodeId,
     control::{
-        Service, floor,
+        Service,
         refusal::Refusal,
         targets::{self, Named, OrderTarget, Purpose, WORDS_MAX},
     },
-    lb::{MinReady, PoolMargin, PoolServer, fleet::PoolChange},
+    lb::{
+        MinReady, PoolMargin, PoolServer,
+        fleet::{FloorAnswers, PoolChange},
+    },
     util::shown::{bare, listed},
 };
 
@@ -77,7 +80,7 @@ pub(super) async fn lack_of_size(
 ) -> Result<Option<String>, Refusal> {
     let words: BTreeSet<_> = turns.iter().flat_map(|found| &found.words).collect();
     let targets = resolve(service, words, Purpose::Give { force: false }).await?;
-    let (margins, _) = margins(service, &floor::taking(&targets)).await?;
+    let (margins, _) = margins(service, &targets::taking(&targets)).await?;
     for found in turns.iter().filter(|found| found.needs_room) {
         for PoolMargin { pool, size, floor, .. } in &margins {
             let in_pool = found.servers.iter().filter(|server| server.pool == *pool);
@@ -106,7 +109,7 @@ pub(super) async fn lack_of_room<'a>(
     targets: impl IntoIterator<Item = &'a OrderTarget>,
     terms: &RollTerms,
 ) -> Result<Option<String>, Refusal> {
-    let (margins, silent) = margins(service, &floor::taking(targets)).await?;
+    let (margins, silent) = margins(service, &targets::taking(targets)).await?;
     if !silent.is_empty() {
         return Ok(Some(format!("{} does not answer", listed(silent.iter().map(NodeId::as_str)))));
     }
@@ -140,7 +143,7 @@ async fn margins(
     service: &Service,
     change: &PoolChange,
 ) -> Result<(Vec<PoolMargin>, BTreeSet<NodeId>), Refusal> {
-    Ok(service.fleet()?.margins_at_each(service.cluster(), change).await)
+    Ok(service.fleet()?.margins_at_each(service.cluster(), change, FloorAnswers::default()).await)
 }
 
 /// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.

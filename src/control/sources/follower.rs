@@ -20,7 +20,11 @@ use crate::{
         journal::{OrderLine, drain_key},
         plan,
     },
-    lb::{BackendState, Drain, DrainState, Fleet, backends::EntryOwner, fleet::PoolChange},
+    lb::{
+        BackendState, Drain, DrainState, Fleet,
+        backends::EntryOwner,
+        fleet::{FloorAnswers, PoolChange},
+    },
     util::{clock, shown},
 };
 
@@ -190,7 +194,8 @@ impl SourceFollower {
             names.into_iter().partition(|name| fleet.look(name).state == BackendState::Ready);
         let taken = ready.iter().map(|name| (name.clone(), None)).collect();
         let change = PoolChange { taken, ..PoolChange::default() };
-        let (margins, _) = fleet.margins_everywhere(self.service.cluster(), &change).await;
+        let (margins, _) =
+            fleet.margins_everywhere(self.service.cluster(), &change, FloorAnswers::default()).await;
         if margins.iter().any(|margin| margin.is_last && (margin.floor > 0 || !is_empty)) {
             self.note("gone, but kept by the floor", &ready);
             ready.clear();

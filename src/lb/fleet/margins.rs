@@ -58,6 +58,25 @@ impl PoolChange {
     }
 }
 
+/// The answers of other nodes on the margins after one change. A check of that change does not ask these nodes again.
+#[derive(Default)]
+pub(crate) struct FloorAnswers {
+    taken: BTreeSet<Taken>,
+    removed: BTreeSet<Taken>,
+    by_node: BTreeMap<NodeId, Result<Vec<PoolMargin>, Error>>,
+}
+
+impl FloorAnswers {
+    /// Drops the answers if they are on another change.
+    fn keep_for(&mut self, change: &PoolChange) {
+        let taken = change.taken.iter().cloned().collect();
+        let removed = change.removed.iter().cloned().collect();
+        if self.taken != taken || self.removed != removed {
+            *self = Self { taken, removed, by_node: BTreeMap::new() };
+        }
+    }
+}
+
 /// The listed backends of each pool that an order affects, and whether it takes each of them.
 type ListedPools = BTreeMap<String, BTreeMap<String, (SeatState, bool)>>;
 
@@ -67,8 +86,9 @@ impl Fleet {
         &self,
         cluster: &Cluster,
         change: &PoolChange,
+        answers: FloorAnswers,
     ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
-        let (margins, silent) = self.margins_at_each(cluster, change).await;
+        let (margins, silent) = self.margins_at_each(cluster, change, answers).await;
         (tightest(margins), silent)
     }
 
@@ -77,10 +97,38 @@ impl Fleet {
         &self,
         cluster: &Cluster,
         change: &PoolChange,
+        mut answers: FloorAnswers,
     ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
         if change.losses().next().is_none() {
             return Default::default();
         }
+        let mut by_node = self.ask_floors(cluster, change, &mut answers).await;
+        let (answers, mut silent) = answered(answers.by_node);
+        silent.retain(|node| !by_node.contains_key(node));
+        by_node.extend(answers);
+
+        let mut all: Vec<PoolMargin> = by_node.into_values().flatten().collect();
+        if self.has_no_balancer() {
+            // The floor of this node's settings stands in only for a pool that no balancer has.
+            let mut own = self.margins_of(&change.taken, &change.removed);
+            own.retain(|own| all.iter().all(|margin| margin.pool != own.pool));
+            all.extend(own);
+        } else {
+            all.extend(self.margins_at_balancers(&change.taken, &change.removed));
+        }
+        let gained = self.gained(change);
+        (all.into_iter().map(|margin| with_gains(margin, &gained)).collect(), silent)
+    }
+
+    /// Returns the margins that the nodes' records give. Asks the nodes whose records do not suffice, unless they are in
+    /// `answers`, and adds them there.
+    pub(crate) async fn ask_floors(
+        &self,
+        cluster: &Cluster,
+        change: &PoolChange,
+        answers: &mut FloorAnswers,
+    ) -> BTreeMap<NodeId, Vec<PoolMargin>> {
+        answers.keep_for(change);
         let records = BalancerRecords::of(cluster, self);
         let listed = self.listed_pools(change);
         let gained = self.gained(change);
@@ -95,7 +143,9 @@ impl Fleet {
         let crosses = |margin: &PoolMargin| with_gains(margin.clone(), &gained).crosses_floor;
         let is_asked = |peer: &MemberRecord| {
             let node = &peer.info.node_id;
-            *node != cluster.node_id() && by_node.get(node).is_none_or(|all| all.iter().any(crosses))
+            *node != cluster.node_id()
+                && !answers.by_node.contains_key(node)
+                && by_node.get(node).is_none_or(|all| all.iter().any(crosses))
         };
         let current = records.waits(|peer| is_asked(peer) && peer.current().is_some());
         let earlier = records.waits(|peer| is_asked(peer) && peer.current().is_none());
@@ -103,20 +153,8 @@ impl Fleet {
         let losses: Vec<_> = change.losses().collect();
         let (of_current, of_earlier) =
             tokio::join!(self.ask_each(FLOOR, &question, current), self.ask_each(MARGINS, &losses, earlier));
-        let (answers, mut silent) = answered(of_current.into_iter().chain(of_earlier));
-        silent.retain(|node| !by_node.contains_key(node));
-        by_node.extend(answers);
-
-        let mut all: Vec<PoolMargin> = by_node.into_values().flatten().collect();
-        if self.has_no_balancer() {
-            // The floor of this node's settings stands in only for a pool that no balancer has.
-            let mut own = self.margins_of(&change.taken, &change.removed);
-            own.retain(|own| all.iter().all(|margin| margin.pool != own.pool));
-            all.extend(own);
-        } else {
-            all.extend(self.margins_at_balancers(&change.taken, &change.removed));
-        }
-        (all.into_iter().map(|margin| with_gains(margin, &gained)).collect(), silent)
+        answers.by_node.extend(of_current.into_iter().chain(of_earlier));
+        by_node
     }
 
     /// The servers that these words mean at any balancer, with all others of the same names. Also returns the nodes that
@@ -128,21 +166,41 @@ impl Fleet {
     ) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
         let records = BalancerRecords::of(cluster, self);
         let are_listed = words.iter().all(|word| self.is_listed(word));
-        let is_needless = |record: &BalancerRecord| {
-            !record.has_balancer || (are_listed && words.iter().all(|word| record.covers(word)))
-        };
-        let asked = records
-            .waits(|peer| peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless));
+        let asked = self.asked_for_servers(cluster, &records, words);
         let (answers, mut silent) = answered::<Vec<PoolServer>>(self.ask_each(SERVERS, &words, asked).await);
         silent.retain(|node| {
             let member = &records.0[node];
             let may_differ = member.current().is_none_or(|record| record.has_own_servers);
             !are_listed && may_differ && member.info.reached_through.is_none() && cluster.is_alive(node)
         });
-        let own = self.0.drains.locals().servers(words);
+        let own = self.own_servers(words);
         // Servers that differ only in their weight are one machine.
         let servers = answers.into_values().flatten().chain(own).map(|it| PoolServer { weight: None, ..it });
         (servers.collect(), silent)
+    }
+
+    /// The servers that these words mean at this node's balancers, with all others of the same names.
+    pub(crate) fn own_servers(&self, words: &[String]) -> BTreeSet<PoolServer> {
+        self.0.drains.locals().servers(words)
+    }
+
+    /// Whether the search for these words' servers takes a question to another node.
+    pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, words: &[String]) -> bool {
+        !self.asked_for_servers(cluster, &BalancerRecords::of(cluster, self), words).is_empty()
+    }
+
+    fn asked_for_servers(
+        &self,
+        cluster: &Cluster,
+        records: &BalancerRecords,
+        words: &[String],
+    ) -> Vec<(NodeId, Duration)> {
+        let are_listed = words.iter().all(|word| self.is_listed(word));
+        let is_needless = |record: &BalancerRecord| {
+            !record.has_balancer || (are_listed && words.iter().all(|word| record.covers(word)))
+        };
+        records
+            .waits(|peer| peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless))
     }
 
     fn is_listed(&self, name: &str) -> bool {

@@ -51,7 +51,7 @@ pub use self::{
 };
 #[cfg(feature = "control")]
 pub(crate) use self::{
-    margins::PoolChange,
+    margins::{FloorAnswers, PoolChange},
     records::{BalancerRecords, MemberRecord},
 };
 use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, views::FleetViews};
