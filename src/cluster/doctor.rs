@@ -10,7 +10,10 @@ use std::{
 
 use crate::{
     Config, ConfigFault, Error, Identity, NodeId,
-    config::{Checked, SEEDS_FILE_LEN_MAX, add_unreported, read_bounded, seeds_in},
+    config::{
+        Advertise, Checked, Host, SEEDS_FILE_LEN_MAX, Seed, add_unreported, is_loopback, read_bounded,
+        seeds_in,
+    },
     identity::{Phase, examine},
     net::reach,
     util::{clock, files::Replacement, shown},
@@ -67,7 +70,8 @@ impl Diagnosis {
         };
         let is_readable = faults.is_empty();
         let config = config.with_default_files();
-        let (mut more, Checked { identity, enrolment, mut warnings, .. }) = config.examine();
+        let (mut more, Checked { identity, enrolment, mut warnings, advertise, seeds, .. }) =
+            config.examine();
         if !is_readable {
             more.retain(|fault| fault.value != "none"); // a missing key may be the misspelt one
         }
@@ -124,6 +128,7 @@ impl Diagnosis {
         if config.enabled {
             faults.extend(unbindable(SocketAddr::new(config.bind_address, config.bind_port)));
             warnings.extend(out_of_reach(&config));
+            warnings.extend(advertise.and_then(|advertise| advertised_loopback(&config, advertise, seeds)));
         }
         let node_id = identity.as_ref().and_then(Identity::node_id);
         let cluster = identity.as_ref().map(|identity| identity.cluster_name().to_owned());
@@ -270,6 +275,52 @@ fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
     }
     let last = obstacles.last()?.as_ref()?;
     Some(format!("seeds = {}: {}", shown::quoted(seed), last.text))
+}
+
+/// Warns if `advertise-address` gives a loopback, unless the cluster is meant for one host.
+fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
+    let bound = config.bind_address;
+    let is_elsewhere = |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
+    let is_reported = matches!(advertise.host, Host::Ip(_)) && seeds.iter().any(is_elsewhere); // by `Config::warnings`
+    if is_loopback(bound) || is_reported {
+        return None;
+    }
+    let has_seeds_file = config.seeds_file.is_some();
+    let (sender, found) = mpsc::channel();
+    // On a thread, because name resolution has no timeout.
+    thread::spawn(move || {
+        let (ip, is_deliberate) = match &advertise.host {
+            Host::Ip(ip) => (Some(*ip), true),
+            Host::Name(name) => (Advertise::best_of(ips_of(name), bound, None), name == "localhost"),
+        };
+        let is_one_host = || is_deliberate && !has_seeds_file && seeds.iter().all(is_loopback_seed);
+        sender.send(ip.filter(|ip| is_loopback(*ip) && !is_one_host()))
+    });
+    let setting = format!("advertise-address = {}", shown::quoted(config.advertise_address.as_deref()?));
+    let Ok(loopback) = found.recv_timeout(SEEDS_LOOK) else {
+        return Some(format!("{setting}: it was not checked, since DNS does not answer"));
+    };
+    Some(format!(
+        "{setting}: other hosts cannot reach the loopback {}, so the node advertises a detected address to them; remove \
+         the setting, or give it an address that they can reach",
+        loopback?
+    ))
+}
+
+fn is_loopback_seed(seed: &Seed) -> bool {
+    match seed {
+        Seed::Address(address) => is_loopback(address.ip()),
+        Seed::Host(name, _) => {
+            let ips: Vec<_> = ips_of(name).collect();
+            !ips.is_empty() && ips.into_iter().all(is_loopback)
+        }
+        #[cfg(feature = "srv")]
+        Seed::Service { .. } => false,
+    }
+}
+
+fn ips_of(name: &str) -> impl Iterator<Item = IpAddr> {
+    (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip())
 }
 
 /// Converts an error into a fault of `key`.

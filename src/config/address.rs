@@ -182,6 +182,22 @@ impl Advertise {
         }
     }
 
+    /// Chooses among the addresses of the name. In order of weight: the socket receives its family; it is not link-local; it
+    /// is a loopback only if the socket is bound to one; it is the `current` one; it has the socket's own family.
+    pub(crate) fn best_of(
+        found: impl Iterator<Item = IpAddr>,
+        bound: IpAddr,
+        current: Option<IpAddr>,
+    ) -> Option<IpAddr> {
+        found.min_by_key(|ip| {
+            let is_other_family = ip.is_ipv4() != bound.is_ipv4();
+            let is_not_received = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
+            let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+            let is_other_scope = is_loopback(*ip) != is_loopback(bound);
+            (is_not_received, is_link_local, is_other_scope, Some(*ip) != current, is_other_family)
+        })
+    }
+
     /// The address to advertise, given the host's `ip` and the socket's address.
     pub(crate) fn at(&self, ip: IpAddr, bound: SocketAddr) -> SocketAddr {
         SocketAddr::new(ip, self.port.unwrap_or(bound.port()))
@@ -200,7 +216,7 @@ fn check_target(ip: IpAddr, port: Option<u16>) -> Result<(), (String, String)> {
     Err((format!("{ip} is {kind}: no node can be reached there"), "use an address of one host".into()))
 }
 
-pub(super) fn is_loopback(ip: IpAddr) -> bool {
+pub(crate) fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
@@ -354,6 +370,22 @@ mod tests {
             "",
         ] {
             assert!(Advertise::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_name_is_advertised_by_its_loopback_only_if_no_other_address_reaches_the_socket() {
+        for (found, bound, current, best) in [
+            ("127.0.1.1 10.0.0.1", "0.0.0.0", "127.0.1.1", "10.0.0.1"),
+            ("::1 fe80::1 10.0.0.1", "::", "", "10.0.0.1"),
+            ("fd00::1 127.0.1.1", "0.0.0.0", "", "127.0.1.1"),
+            ("10.0.0.1 127.0.0.1", "127.0.0.1", "", "127.0.0.1"),
+            ("10.0.0.1 10.0.0.2", "0.0.0.0", "10.0.0.2", "10.0.0.2"),
+            ("10.0.0.1 fd00::1", "::", "", "fd00::1"),
+        ] {
+            let ips = found.split(' ').map(|ip| ip.parse().unwrap());
+            let chosen = Advertise::best_of(ips, bound.parse().unwrap(), current.parse().ok());
+            assert_eq!(chosen.unwrap().to_string(), best, "{found} at {bound}");
         }
     }
 }

@@ -29,7 +29,7 @@ pub use self::keys::located;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::nearest::distance;
 pub(crate) use self::{
-    address::{Advertise, Host, Seed},
+    address::{Advertise, Host, Seed, is_loopback},
     check::Checked,
     faults::add_unreported,
     file::read_bounded,
@@ -182,6 +182,9 @@ pub struct Config {
     /// and chooses again when it finds seeds or peers or the host's addresses change.
     ///
     /// Set it behind address translation, and in containers whose ports are published on their host.
+    ///
+    /// A loopback, or a name that has no other address, is advertised only until the node knows of a seed or peer on another
+    /// host. The node then warns, and uses the default.
     pub advertise_address: Option<String>,
 
     /// The time between probes. Unit: whole milliseconds, 1 to a day. Default: 1,000 ms.

@@ -2,10 +2,13 @@
 //!
 //! A configured address or name takes precedence. Otherwise a node bound to the wildcard address advertises the source
 //! address from which it reaches most seeds and peers. The address that peers observe is logged, but never adopted.
+//!
+//! A loopback is advertised only until the node knows of another host, even if it is configured. That host would dial
+//! itself (RFC 1122 §3.2.1.3 g).
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::Weak,
+    sync::{Weak, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -13,9 +16,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     LastProbe, NodeId, NodeInfo, ProbeOutcome,
-    config::{Advertise, Host},
+    config::{Advertise, Host, is_loopback},
     driver::{
-        routes::{ROUTES_MAX, choose, is_link_local, is_local, is_routable, source},
+        routes::{ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source},
         running::Running,
     },
     proto::{Protocol, time::wall_ms},
@@ -30,7 +33,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
-/// Resolves the advertised host. Prefers the `current` address, then one of the socket's family.
+/// Resolves the advertised host.
 async fn resolve(advertise: &Advertise, bound: IpAddr, current: Option<IpAddr>) -> Result<IpAddr, String> {
     let name = match &advertise.host {
         Host::Ip(ip) => return Ok(*ip),
@@ -38,10 +41,8 @@ async fn resolve(advertise: &Advertise, bound: IpAddr, current: Option<IpAddr>) 
     };
     let lookup = timeout(RESOLVE_MAX, tokio::net::lookup_host((name.as_str(), 0))).await;
     let found = lookup.map_err(|_| "it was not resolved within 5 s")?.map_err(|error| error.to_string())?;
-    let found: Vec<_> = found.map(|address| address.ip()).collect();
-    let alike = found.iter().find(|ip| ip.is_ipv4() == bound.is_ipv4());
-    let same = found.iter().find(|ip| Some(**ip) == current);
-    same.or(alike).or(found.first()).copied().ok_or_else(|| "it has no address".into())
+    Advertise::best_of(found.map(|address| address.ip()), bound, current)
+        .ok_or_else(|| "it has no address".into())
 }
 
 /// Resolves at start-up, where a failure is only logged.
@@ -69,18 +70,22 @@ fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
 
 /// Keeps a configured address up to date until the run ends.
 pub(super) async fn follow_given(run: Weak<Running>, advertise: Advertise) {
+    tokio::join!(keep_resolving(&run, &advertise), keep_checking(&run));
+}
+
+async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
     let mut faults = Repeats::default();
     loop {
         let Some((bound, current)) = run.upgrade().map(|run| (run.bound, run.advertised())) else {
             return;
         };
-        let resolved = resolve(&advertise, bound.ip(), Some(current.ip())).await;
+        let resolved = resolve(advertise, bound.ip(), Some(current.ip())).await;
         let Some(run) = run.upgrade() else { return };
         match resolved {
-            Ok(ip) => run.advertise_at(advertise.at(ip, bound)),
+            Ok(ip) => run.advertise_given(advertise.at(ip, bound)),
             Err(fault) => {
                 if let Some(times) = faults.note(clock::monotonic()) {
-                    warn_unresolved(&advertise, &fault, times);
+                    warn_unresolved(advertise, &fault, times);
                 }
             }
         }
@@ -92,17 +97,22 @@ pub(super) async fn follow_given(run: Weak<Running>, advertise: Advertise) {
     }
 }
 
-/// Chooses again whenever the advertised address is a loopback or the host has lost it.
+/// Keeps a detected address up to date until the run ends.
 pub(super) async fn follow_host(run: Weak<Running>) {
+    if let Some(run) = run.upgrade().filter(|run| !run.bound.ip().is_unspecified()) {
+        run.advertise_at(run.bound);
+        return;
+    }
+    keep_checking(&run).await;
+}
+
+/// Chooses again whenever the advertised address is a loopback, or the host has lost a detected one.
+async fn keep_checking(run: &Weak<Running>) {
     loop {
         let Some(run) = run.upgrade() else { return };
-        if !run.bound.ip().is_unspecified() {
-            run.advertise_at(run.bound);
-            return;
-        }
         let current = run.advertised().ip();
-        if current.to_canonical().is_loopback() || !is_local(current) {
-            run.choose_address();
+        if is_loopback(current) || (run.detects_address() && !is_local(current)) {
+            run.choose_address(None);
         }
         drop(run);
         sleep(CHECK_INTERVAL).await;
@@ -111,27 +121,102 @@ pub(super) async fn follow_host(run: Weak<Running>) {
 
 impl Running {
     fn advertise_at(&self, address: SocketAddr) {
-        self.step(|protocol, now| protocol.move_to(address, now));
+        self.step(|protocol, now| {
+            // Checked under the core's lock, since another host may have connected during the choice.
+            if !self.is_withheld(address.ip()) {
+                protocol.move_to(address, now);
+            }
+        });
     }
 
-    /// Chooses the advertised address from the current seeds and peers, unless one is configured.
-    fn choose_address(&self) {
-        let is_given = self.driver().is_none_or(|driver| driver.setup().checked.advertise.is_some());
+    fn is_withheld(&self, ip: IpAddr) -> bool {
+        is_loopback(ip) && self.address_hints.has_other_hosts.load(SeqCst)
+    }
+
+    fn detects_address(&self) -> bool {
+        self.address_hints.is_given_replaced.load(SeqCst)
+            || self.driver().is_some_and(|driver| driver.setup().checked.advertise.is_none())
+    }
+
+    fn advertise_given(&self, address: SocketAddr) {
+        if is_loopback(address.ip()) {
+            self.note_hosts(&self.seeds_and_peers(None));
+        }
+        if self.is_withheld(address.ip()) {
+            self.replace_given(address.ip());
+            self.choose_address(None);
+        } else {
+            self.address_hints.is_given_replaced.store(false, SeqCst);
+            self.advertise_at(address);
+        }
+    }
+
+    fn replace_given(&self, loopback: IpAddr) {
+        let was_replaced = self.address_hints.is_given_replaced.swap(true, SeqCst);
+        if !was_replaced {
+            tracing::warn!(
+                %loopback,
+                advice = "remove advertise-address, or give it an address that other hosts can reach",
+                "advertise-address: other hosts cannot reach a loopback; advertising a detected address"
+            );
+        }
+    }
+
+    /// Chooses the advertised address from the seeds, the peers and a `newcomer`, unless a usable one is configured.
+    fn choose_address(&self, newcomer: Option<SocketAddr>) {
         let bound = self.bound;
         let current = self.advertised().ip();
-        if is_given || !bound.ip().is_unspecified() {
+        let is_detected = self.detects_address();
+        let is_settled = if is_detected { current == bound.ip() } else { !is_loopback(current) };
+        if is_settled || is_loopback(bound.ip()) {
             return;
         }
-        let mut others = lock(&self.address_hints.seeds).clone();
-        for peer in self.transport().map(|transport| transport.remotes(ROUTES_MAX)).unwrap_or_default() {
-            if !others.contains(&peer) {
-                others.push(peer);
+        let others = self.seeds_and_peers(newcomer);
+        self.note_hosts(&others);
+        if !is_detected {
+            if !self.is_withheld(current) {
+                return;
             }
+            self.replace_given(current);
+        }
+        if !bound.ip().is_unspecified() {
+            self.advertise_at(bound);
+            return;
         }
         let local = Some(current).filter(|current| is_local(*current));
         let ip = choose(bound.ip(), local, &others, |target| source(bound.ip(), target));
         if ip != current {
             self.advertise_at(SocketAddr::new(ip, bound.port()));
+        }
+    }
+
+    fn seeds_and_peers(&self, newcomer: Option<SocketAddr>) -> Vec<SocketAddr> {
+        let mut peers = self.transport().map(|transport| transport.remotes(ROUTES_MAX)).unwrap_or_default();
+        peers.extend(newcomer);
+        if is_loopback(self.advertised().ip()) {
+            // A peer on this host passes the loopback on to members that have no connection to this node.
+            let members = self.read(Protocol::peer_addresses).unwrap_or_default().into_iter();
+            peers.extend(members.filter(|member| is_routable(member.ip())).take(ROUTES_MAX));
+        }
+        let mut all = lock(&self.address_hints.seeds).clone();
+        for peer in peers {
+            if !all.contains(&peer) {
+                all.push(peer);
+            }
+        }
+        all
+    }
+
+    fn note_hosts(&self, addresses: &[SocketAddr]) {
+        if addresses.iter().any(|address| is_other_host(self.bound.ip(), *address)) {
+            self.address_hints.has_other_hosts.store(true, SeqCst);
+        }
+    }
+
+    /// Gives up a loopback before an authenticated peer on another host is sent this node's address.
+    pub(super) fn prepare_address_for(&self, remote: SocketAddr) {
+        if is_loopback(self.advertised().ip()) && !is_loopback(remote.ip()) {
+            self.choose_address(Some(remote));
         }
     }
 
@@ -143,20 +228,20 @@ impl Running {
         let surplus = seeds.len().saturating_sub(ROUTES_MAX);
         seeds.drain(..surplus);
         drop(seeds);
-        self.choose_address();
+        self.choose_address(None);
     }
 
     pub(super) fn note_peer_at(&self, remote: SocketAddr) {
         let from = source(self.bound.ip(), remote);
         if from.is_some_and(|from| is_routable(from) && from != self.advertised().ip()) {
-            self.choose_address();
+            self.choose_address(None);
         }
     }
 
     /// Warns that a peer sees this node at an address other than the advertised one. If the host has both, either may
     /// work, so there is no warning unless the advertised one is a loopback.
     pub(super) fn note_seen_at(&self, by: &NodeId, seen: SocketAddr) {
-        self.choose_address();
+        self.choose_address(None);
         let current = self.advertised();
         let is_current = current.ip().to_canonical() == seen.ip().to_canonical();
         let is_near = is_local(seen.ip()) || is_link_local(seen.ip());

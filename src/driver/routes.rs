@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    sync::Mutex,
+    sync::{Mutex, atomic::AtomicBool},
 };
 
 use crate::{config::Seed, util::log_backoff::Repeats};
@@ -14,6 +14,10 @@ pub(super) const ROUTES_MAX: usize = 32;
 pub(super) struct AddressHints {
     /// Resolved seed addresses, newest last.
     pub(super) seeds: Mutex<Vec<SocketAddr>>,
+    /// A seed or peer has been on another host. The run never moves to a loopback after that.
+    pub(super) has_other_hosts: AtomicBool,
+    /// A detected address stands in for the configured one, which is of no use to other hosts.
+    pub(super) is_given_replaced: AtomicBool,
     pub(super) seen_elsewhere: Mutex<Repeats>,
     pub(super) unreachable: Mutex<Repeats>,
 }
@@ -22,6 +26,8 @@ impl AddressHints {
     pub(super) fn new(seeds: &[Seed]) -> Self {
         Self {
             seeds: Mutex::new(addresses(seeds)),
+            has_other_hosts: AtomicBool::new(false),
+            is_given_replaced: AtomicBool::new(false),
             seen_elsewhere: Mutex::default(),
             unreachable: Mutex::default(),
         }
@@ -41,6 +47,14 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
     let itself = SocketAddr::new(ip, 9);
     let is_sender = UdpSocket::bind(SocketAddr::new(ip, 0)).and_then(|socket| socket.connect(itself)).is_ok();
     is_sender && (ip.is_ipv4() || source(Ipv6Addr::UNSPECIFIED.into(), itself) == Some(ip))
+}
+
+/// Whether the address belongs to another host, which a socket bound like ours can reach.
+pub(super) fn is_other_host(bound: IpAddr, address: SocketAddr) -> bool {
+    is_routable(bound)
+        && is_routable(address.ip())
+        && source(bound, address).is_some_and(is_routable)
+        && !is_local(address.ip())
 }
 
 /// The address to advertise at start-up. Seeds given by name are ignored: resolving them could delay the start.

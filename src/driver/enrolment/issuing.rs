@@ -112,7 +112,8 @@ impl Issuing {
         };
         let bytes =
             |ders: &[CertificateDer<'_>]| ders.iter().map(|der| Bytes::copy_from_slice(der)).collect();
-        let mut answer = EnrolAnswer { chain: bytes(&chain), seeds: self.seeds(), ..EnrolAnswer::default() };
+        let mut answer =
+            EnrolAnswer { chain: bytes(&chain), seeds: self.seeds(remote), ..EnrolAnswer::default() };
         if let Some(token_serial) = token {
             tracing::info!(%node, token_serial, %remote, "a token has enrolled a node");
             answer.roots = bytes(credentials.identity.roots());
@@ -169,8 +170,9 @@ impl Issuing {
         (setup.config.roles != Roles::Off).then_some(FleetRoles { mode: setup.config.roles, guard_types })
     }
 
-    fn seeds(&self) -> Vec<SocketAddr> {
+    fn seeds(&self, client: SocketAddr) -> Vec<SocketAddr> {
         let Some(run) = self.run.upgrade() else { return Vec::new() };
+        run.prepare_address_for(client);
         let members = run.read(Protocol::nodes).unwrap_or_default().into_values();
         let mut others: Vec<_> =
             members.filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised()).collect();

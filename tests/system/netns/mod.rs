@@ -11,6 +11,7 @@ mod balancers;
 mod hub;
 #[path = "../../../examples/multi_datacenter/links.rs"]
 mod links;
+mod loopbacks;
 mod moving;
 mod name_server;
 mod nat;
