@@ -44,6 +44,12 @@ impl RunHost {
 }
 
 impl TransportHost for RunHost {
+    fn before_hello(&self, remote: SocketAddr) {
+        if let Some(run) = self.run() {
+            run.prepare_address_for(remote);
+        }
+    }
+
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction {
         // The transport briefly outlives its run. No peer admits this introduction.
         let Some(run) = self.run() else { return bare_introduction("", NodeId::random(), 0) };

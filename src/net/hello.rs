@@ -127,6 +127,7 @@ async fn welcome(shared: &Arc<Shared>, connection: &Connection) -> Result<NodeId
     if is_early(connection).await {
         return Err(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "it did not wait for the welcome"));
     }
+    shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
     let conn = Conn::new(shared, admission, &introduction, false, connection.clone());
     shared.admit(&conn, introduction)?;
@@ -479,6 +480,7 @@ async fn exchange_hello(
     connection: &Connection,
     peer: Option<&NodeId>,
 ) -> Result<Introduction, Closed> {
+    shared.host.before_hello(connection.remote_address());
     let hello = encode(&shared.host.introduce(peer))?;
     let (mut send, mut recv) = connection.open_bi().await.map_err(|error| Closed::from_quinn(&error))?;
     let lost = |fault| failed(connection, &fault, "hello");

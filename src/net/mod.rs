@@ -113,6 +113,8 @@ pub(crate) struct NetConfig {
 /// Receives the transport's events, on the transport's tasks. Methods must not block. They may call the transport,
 /// which holds no lock meanwhile and never calls back from its own methods.
 pub(crate) trait TransportHost: Send + Sync + 'static {
+    /// Announces that an authenticated peer at `remote` is about to get this node's introduction.
+    fn before_hello(&self, _remote: SocketAddr) {}
     /// This node's current introduction for `peer`; `None` is a seed whose id is not known yet.
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction;
     /// Decides whether to admit a peer whose identity has been verified.
