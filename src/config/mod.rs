@@ -111,7 +111,7 @@ pub struct Config {
     /// Nodes to join: `ip:port`, `[ipv6]:port` or `host:port`. Default: none, which starts a new cluster.
     ///
     /// The feature `srv` adds SRV records, tried in order of priority: `dns+srv://_phalanx._udp.example.com`. They come
-    /// from the name servers of `/etc/resolv.conf`, or from the one given:
+    /// from the name servers of `/etc/resolv.conf`, whose `search` list completes a short name, or from the one given:
     /// `dns+srv://10.0.0.2:8600/_phalanx._udp.service.consul`.
     ///
     /// Two or three stable seeds are enough, since any of them supplies all members. Seeds are resolved and contacted

@@ -4,10 +4,11 @@
 mod query;
 #[cfg(feature = "agent")]
 pub mod records;
+mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{Error, Result},
+    io::{Error, ErrorKind, Result},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
     sync::{
@@ -23,7 +24,10 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use self::query::{DnsTransport, Query};
+use self::{
+    query::{DnsTransport, Query},
+    search::{AfterFault, SearchList, absent},
+};
 use crate::{config::read_bounded, util::clock};
 
 /// Time limit of a seed's query. Two in sequence, for the records and then their hosts, fit a seed's limit.
@@ -44,6 +48,8 @@ pub(super) struct Resolver {
     servers: Arc<[SocketAddr]>,
     /// The position of the server that has answered last. It is asked first, so that a silent one costs time only once.
     first: Arc<AtomicUsize>,
+    /// Only the system's name servers have search domains. The hosts in service records are never completed.
+    search: Arc<SearchList>,
     transport: DnsTransport,
     /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an error.
     deadline: Option<Instant>,
@@ -61,24 +67,24 @@ impl Resolver {
         Self {
             servers: servers.into(),
             first: Arc::default(),
+            search: Arc::default(),
             transport: DnsTransport::Datagram,
             deadline: None,
         }
     }
 
-    /// The system's name servers, read again for each lookup because they change with the network.
+    /// The system's name servers and search domains, read again for each lookup because they change with the network.
     pub(super) async fn of_the_system() -> Self {
         let read = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX)).await;
         let bytes = read.ok().and_then(std::result::Result::ok).unwrap_or_default();
-        Self::new(&servers_in(&String::from_utf8_lossy(&bytes)))
+        let text = String::from_utf8_lossy(&bytes);
+        Self { search: Arc::new(SearchList::parse(&text)), ..Self::new(&servers_in(&text)) }
     }
 
     /// The addresses of a service, those of the first priority first.
     pub(super) async fn service(&self, service: &str) -> Result<Vec<BTreeSet<SocketAddr>>> {
-        let mut targets = self.ask(service, TYPE::SRV, target).await?;
-        if targets.is_empty() {
-            return Err(Error::other("it has no service records"));
-        }
+        let mut targets =
+            self.search.find(service, AfterFault::NextDomain, |name| self.targets(name)).await?;
         targets.retain(|target| !target.host.is_empty() && target.port > 0);
         if targets.is_empty() {
             return Err(Error::other("its record says that there is no such service"));
@@ -104,6 +110,14 @@ impl Resolver {
             Some(fault) if found.is_empty() => Err(fault),
             _ => Ok(found.into_values().collect()),
         }
+    }
+
+    async fn targets(&self, name: String) -> Result<Vec<Target>> {
+        let targets = self.ask(&name, TYPE::SRV, target).await?;
+        if targets.is_empty() {
+            return Err(absent(format!("{name:?} has no service records")));
+        }
+        Ok(targets)
     }
 
     async fn addresses(&self, host: &str) -> Result<Vec<IpAddr>> {
@@ -148,7 +162,10 @@ impl Resolver {
             let (at, answer) = match timeout_at(until, asking.join_next()).await {
                 Ok(Some(Ok(answered))) => answered,
                 Err(_) if until < deadline => continue,
-                _ => return Err(Error::other(faults.into_values().collect::<Vec<_>>().join("; "))),
+                ended => {
+                    let kind = if ended.is_err() { ErrorKind::TimedOut } else { ErrorKind::Other };
+                    return Err(Error::new(kind, faults.into_values().collect::<Vec<_>>().join("; ")));
+                }
             };
             let server = self.servers[at];
             let answer = match answer {
@@ -165,7 +182,7 @@ impl Resolver {
             }
             self.first.store(at, Relaxed);
             return match packet.rcode() {
-                RCODE::NameError => Err(Error::other(format!("{name:?} does not exist"))),
+                RCODE::NameError => Err(absent(format!("{name:?} does not exist"))),
                 _ => Ok(read(&packet)),
             };
         }

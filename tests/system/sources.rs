@@ -10,7 +10,8 @@ use phalanx::{Cluster, lb::Fleet};
 use serde_json::{Value, json};
 
 use crate::support::{
-    agents::{Agent, Desk},
+    agents::{Agent, Desk, PHALANX},
+    namespaces::Net,
     nodes::node,
     ports::reserved_port,
     process::{Process, outcome},
@@ -102,6 +103,42 @@ async fn a_failing_command_is_never_an_empty_list() {
             .err
             .contains("source web keeps")
     );
+}
+
+#[tokio::test]
+async fn short_names_of_seeds_and_sources_follow_the_search_domains() {
+    let Some(mut net) = Net::new(&["ip"]) else { return };
+    if !require("dnsmasq", "--version") {
+        return;
+    }
+    let (host, desk) = (net.host("lb"), Desk::new());
+    desk.write("resolv.conf", "nameserver 127.0.0.1\nsearch empty.test fra.test\noptions ndots:5\n");
+    let on_host = |name: &str, program: &str, arguments: &str| {
+        let mut command = host.command("sh"); // it has mounts of its own
+        command.args(["-c", "mount --bind resolv.conf /etc/resolv.conf && exec \"$@\"", "-", program]);
+        desk.logged(name, command.args(arguments.split(' ')).current_dir(desk.dir.path()))
+    };
+    let records = "-d -C /dev/null --no-resolv --no-hosts --local=/test/ --srv-host=_phalanx._udp.fra.test,lb.test,7001 \
+                   --host-record=lb.test,127.0.0.1 --host-record=lb.test.fra.test,127.0.0.2";
+    let _name_server = on_host("dnsmasq", "dnsmasq", records);
+    let sources = [
+        source("service", "dns = '_phalanx._udp'"),
+        source("short", "dns = 'lb.test'\nport = 80"),
+        source("full", "dns = 'lb.test.'\nport = 80"),
+        source("own", "dns = 'lb.test'\nport = 80\nname-server = '127.0.0.1'"),
+    ];
+    desk.configure("lb-1", "bind-port = 7001", &sources.concat());
+    desk.configure("lb-2", "bind-port = 7002\nseeds = ['dns+srv://_phalanx._udp']", "");
+    let mut agents = Vec::new();
+    for name in ["lb-1", "lb-2"] {
+        let line = format!("agent --config {name}.toml");
+        agents.push(desk.serving(name, || desk.agent(name, on_host(name, PHALANX, &line))).await);
+    }
+    until("the seed is found", || desk.status(&agents[1], &["lb-1"]) == ["alive"]).await;
+    until_listed(&agents[0], "service", "service-127.0.0.1-7001").await;
+    until_listed(&agents[0], "short", "short-127.0.0.2-80").await;
+    until_listed(&agents[0], "full", "full-127.0.0.1-80").await;
+    until_listed(&agents[0], "own", "own-127.0.0.1-80").await;
 }
 
 #[tokio::test]

@@ -11,7 +11,12 @@ use std::{
 use simple_dns::{Packet, TYPE};
 use tokio::task::JoinSet;
 
-use super::{Resolver, Target, ip, query::DnsTransport, target};
+use super::{
+    Resolver, Target, ip,
+    query::DnsTransport,
+    search::{AfterFault, absent},
+    target,
+};
 use crate::util::clock;
 
 /// The hosts of a service that are looked up at once.
@@ -42,7 +47,7 @@ pub struct DnsAnswer {
 }
 
 /// Asks `servers`, or the system's if there are none. The first question goes over TCP, and unless `only_tcp` is set, by
-/// datagram if that fails.
+/// datagram if that fails. With the system's servers, its search domains complete a name that does not end in a dot.
 ///
 /// # Errors
 /// If a name does not exist or has no address, or if no server gives a whole answer within `limit`.
@@ -58,17 +63,23 @@ pub async fn look_up(
     let resolver = Resolver { deadline, ..resolver };
     let transport = if only_tcp { DnsTransport::Tcp } else { DnsTransport::TcpFirst(limit / 3) };
     let first = Resolver { transport, ..resolver.clone() };
-    match records {
-        DnsRecords::A => answer_of(name, first.ask(name, TYPE::A, ip).await?),
-        DnsRecords::Aaaa => answer_of(name, first.ask(name, TYPE::AAAA, ip).await?),
-        DnsRecords::Addresses => host(name, &first).await,
-        DnsRecords::Srv => service(name, &first, &resolver).await,
-    }
+    let first = &first;
+    let kind = match records {
+        DnsRecords::A => TYPE::A,
+        DnsRecords::Aaaa => TYPE::AAAA,
+        DnsRecords::Addresses => {
+            let ask = |name: String| async move { host(&name, first).await };
+            return first.search.find(name, AfterFault::NoFurtherDomain, ask).await;
+        }
+        DnsRecords::Srv => return service(name, first, &resolver).await,
+    };
+    let ask = |name: String| async move { answer_of(&name, first.ask(&name, kind, ip).await?) };
+    first.search.find(name, AfterFault::NoFurtherDomain, ask).await
 }
 
 fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
     if ips.is_empty() {
-        return Err(Error::other(format!("{name:?} has no address")));
+        return Err(absent(format!("{name:?} has no address")));
     }
     Ok(DnsAnswer { found: ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0)).collect(), v4_fault: None })
 }
@@ -97,8 +108,20 @@ fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) 
     (packet.answers.iter().filter_map(|record| target(&record.rdata)).collect(), added)
 }
 
+async fn ask_targets(
+    name: String,
+    resolver: &Resolver,
+) -> Result<(Vec<Target>, BTreeMap<String, Vec<IpAddr>>)> {
+    let (targets, added) = resolver.ask_for(&name, TYPE::SRV, targets).await?;
+    if targets.is_empty() {
+        return Err(absent(format!("{name:?} has no service records")));
+    }
+    Ok((targets, added))
+}
+
 async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<DnsAnswer> {
-    let (mut targets, mut added) = first.ask_for(name, TYPE::SRV, targets).await?;
+    let (mut targets, mut added) =
+        first.search.find(name, AfterFault::NoFurtherDomain, |name| ask_targets(name, first)).await?;
     targets.retain(|target| !target.host.is_empty() && target.port > 0);
     let priority = targets.iter().map(|target| target.priority).min();
     let priority = priority.ok_or_else(|| Error::other(format!("{name:?} has no service records")))?;

@@ -102,7 +102,7 @@ impl SourceTable {
     fn kind(&self) -> Result<SourceKind, String> {
         match (&self.dns, &self.command) {
             (Some(_), None) if self.allow_empty => Err("allow-empty is for a command; take it out".into()),
-            (Some(name), None) => self.dns(name.strip_suffix('.').unwrap_or(name)),
+            (Some(name), None) => self.dns(name),
             (None, Some(_)) if self.r#type.is_some() || !self.name_server.is_empty() || self.tcp => {
                 Err("type, name-server and tcp are for dns; take them out".into())
             }
@@ -111,7 +111,8 @@ impl SourceTable {
         }
     }
 
-    fn dns(&self, name: &str) -> Result<SourceKind, String> {
+    fn dns(&self, written: &str) -> Result<SourceKind, String> {
+        let name = written.strip_suffix('.').unwrap_or(written);
         let is_label = |label: &str| label.len() <= 63 && check_name(label).is_ok();
         if name.len() > 253 || !name.split('.').all(is_label) || name.parse::<IpAddr>().is_ok() {
             return Err(format!(
@@ -133,7 +134,7 @@ impl SourceTable {
         }
         let servers =
             self.name_server.iter().map(String::as_str).map(name_server).collect::<Result<_, _>>()?;
-        Ok(SourceKind::Dns { name: name.to_ascii_lowercase(), records, servers, tcp: self.tcp })
+        Ok(SourceKind::Dns { name: written.to_ascii_lowercase(), records, servers, tcp: self.tcp })
     }
 }
 

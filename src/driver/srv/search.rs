@@ -1,0 +1,143 @@
+//! Completes short names by the `search`, `domain` and `ndots` of resolv.conf(5).
+
+use std::io::{Error, ErrorKind, Result};
+
+use simple_dns::Name;
+
+/// The most search domains. Kubernetes allows as many.
+const DOMAINS_MAX: usize = 32;
+/// A higher `ndots` counts as this, as in resolv.conf(5).
+const NDOTS_MAX: usize = 15;
+
+/// The domains in which a name is looked for. The default has none.
+#[derive(Default)]
+pub(super) struct SearchList {
+    domains: Vec<String>,
+    /// A name with this many dots is tried as it is written first, and any other last.
+    ndots: usize,
+}
+
+/// The next step after a query that has failed without saying that the name is absent. The name as it is written is always
+/// tried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterFault {
+    /// For seeds, where a wrong answer does no harm. Only a search domain that times out ends the list, to bound the wait.
+    NextDomain,
+    /// For sources, where a namesake in another domain would replace a pool's backends.
+    NoFurtherDomain,
+}
+
+impl SearchList {
+    /// Reads a resolv.conf. The last `search` or `domain` line counts.
+    pub(super) fn parse(text: &str) -> Self {
+        let mut domains = Vec::new();
+        let mut ndots = 1;
+        for line in text.lines() {
+            let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
+            match words.next() {
+                Some("search") => domains = words.take(DOMAINS_MAX).collect(),
+                Some("domain") => domains = words.take(1).collect(),
+                Some("options") => ndots = words.filter_map(ndots_in).last().unwrap_or(ndots),
+                _ => {}
+            }
+        }
+        let domains =
+            domains.into_iter().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty());
+        Self { domains: domains.map(Into::into).collect(), ndots }
+    }
+
+    /// Returns the first answer of `ask` for the full names that `name` may stand for. `ask` reports a name without the
+    /// wanted records as [`absent`].
+    pub(super) async fn find<T, F: Future<Output = Result<T>>>(
+        &self,
+        name: &str,
+        after_fault: AfterFault,
+        ask: impl Fn(String) -> F,
+    ) -> Result<T> {
+        let mut faults = Vec::new();
+        let mut is_list_ended = false;
+        for candidate in self.candidates(name) {
+            let is_completed = candidate != name;
+            if is_completed && is_list_ended {
+                continue;
+            }
+            let error = match ask(candidate.clone()).await {
+                Ok(found) => return Ok(found),
+                Err(error) => error,
+            };
+            if error.kind() == ErrorKind::NotFound {
+                faults.push(error.to_string());
+                continue;
+            }
+            is_list_ended |= after_fault == AfterFault::NoFurtherDomain;
+            is_list_ended |= is_completed && error.kind() == ErrorKind::TimedOut;
+            faults.push(if is_completed { format!("{candidate:?}: {error}") } else { error.to_string() });
+        }
+        Err(Error::other(faults.join("; ")))
+    }
+
+    fn candidates(&self, name: &str) -> Vec<String> {
+        if name.ends_with('.') {
+            return vec![name.into()];
+        }
+        let completed = self.domains.iter().map(|domain| format!("{name}.{domain}"));
+        let mut all: Vec<_> = completed.filter(|full| Name::new(full).is_ok()).collect();
+        let place = if name.matches('.').count() >= self.ndots { 0 } else { all.len() };
+        all.insert(place, name.into());
+        all
+    }
+}
+
+/// The error for a name that does not exist, or has no records of the wanted type.
+pub(super) fn absent(text: String) -> Error {
+    Error::new(ErrorKind::NotFound, text)
+}
+
+fn ndots_in(option: &str) -> Option<usize> {
+    let ndots: usize = option.strip_prefix("ndots:")?.parse().ok()?;
+    Some(ndots.min(NDOTS_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::RefCell, future::ready};
+
+    use super::*;
+
+    #[test]
+    fn a_name_is_completed_in_the_order_of_resolv_conf() {
+        for (text, name, candidates) in [
+            ("", "a", "a"),
+            ("search x y. # z", "a", "a.x a.y a"),
+            ("search x y", "a.b", "a.b a.b.x a.b.y"),
+            ("search x\noptions rotate ndots:2\noptions edns0", "a.b", "a.b.x a.b"),
+            ("search x\noptions ndots:5", "a.b.", "a.b."),
+            ("search x\noptions ndots:0", "a", "a a.x"),
+            ("search x\noptions ndots:many", "a", "a.x a"),
+            ("search x\ndomain y z", "a", "a.y a"),
+            ("domain y\nsearch .\n;search x", "a", "a"),
+            (&format!("search {} y", "x".repeat(64)), "a", "a.y a"),
+        ] {
+            assert_eq!(SearchList::parse(text).candidates(name).join(" "), candidates, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failed_query_leads_a_seed_to_the_next_domain_but_not_a_source() {
+        for (after_fault, kind, name, expected) in [
+            (AfterFault::NoFurtherDomain, ErrorKind::NotFound, "a", "a.x a.y a"),
+            (AfterFault::NoFurtherDomain, ErrorKind::Other, "a", "a.x a"),
+            (AfterFault::NoFurtherDomain, ErrorKind::TimedOut, "a.b", "a.b"),
+            (AfterFault::NextDomain, ErrorKind::Other, "a", "a.x a.y a"),
+            (AfterFault::NextDomain, ErrorKind::TimedOut, "a.b", "a.b a.b.x"),
+        ] {
+            let asked = RefCell::new(Vec::new());
+            let fail = |name| {
+                asked.borrow_mut().push(name);
+                ready(Err::<(), _>(kind.into()))
+            };
+            SearchList::parse("search x y").find(name, after_fault, fail).await.unwrap_err();
+            assert_eq!(asked.take().join(" "), expected, "{kind}");
+        }
+    }
+}
