@@ -213,6 +213,28 @@ mod tests {
     }
 
     #[test]
+    fn the_bytes_of_3cd97aba_stay() {
+        let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
+        let name = BucketName::new("login/alice", limit, true).half(1);
+        let requests = vec![TokenRequest { name, spent: 1.0, age: 2.0, cost: None }];
+        let snapshots = vec![BucketSnapshot { name, used: 4.0, is_lowered: true }];
+        let sent = [
+            KeeperMessage::Requests(requests).encode(),
+            KeeperMessage::Snapshots { snapshots, shares: Vec::new(), seeded: None }.encode(),
+        ];
+        let released = [
+            "81a6447261667473919494cf51124b847ce238b39405cd03e807a6737472696374c301cb3ff0000000000000ca400000\
+             00c0",
+            "81a852656164696e677393919394cf51124b847ce238b39405cd03e807a6737472696374c301cb4010000000000000c3\
+             90c0",
+        ];
+        for (bytes, released) in sent.iter().zip(released) {
+            assert_eq!(hex(bytes), released);
+            assert_eq!(hex(&KeeperMessage::decode(bytes).unwrap().encode()), released);
+        }
+    }
+
+    #[test]
     fn a_half_has_a_fourth_field_and_the_slot_of_its_key() {
         let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
         let name = BucketName::new("login/alice", limit, true);

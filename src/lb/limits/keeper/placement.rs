@@ -219,4 +219,11 @@ mod tests {
         fleet[0].candidacy.format = 0;
         assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).replicas(slot).deputy.is_none()));
     }
+
+    #[test]
+    fn a_candidacy_of_3cd97aba_announces_format_2() {
+        let released = b"\x84\xa9is_seeded\xc3\xa9is_remote\xc2\xa5nodes\x06\xa6format\x02";
+        let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6, format: 2 };
+        assert_eq!(rmp_serde::from_slice::<Candidacy>(released).unwrap(), candidacy);
+    }
 }
