@@ -253,14 +253,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_1_keeps_its_bytes() {
-        let question = Question { format: FORMAT, drained: ["web-1".into()].into() };
-        assert_eq!(
-            rmp_serde::to_vec_named(&question).unwrap(),
-            b"\x82\xa6format\x01\xa7drained\x91\xa5web-1"
-        );
-        let answer = Answer { format: FORMAT, open: [("web-1".into(), 2)].into() };
-        assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02");
+    fn the_bytes_of_3cd97aba_stay() {
+        let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
+        let question: Question = rmp_serde::from_slice(released).unwrap();
+        assert_eq!((question.format, &question.drained), (FORMAT, &["web-1".into()].into()));
+        assert_eq!(rmp_serde::to_vec_named(&question).unwrap(), released);
+
+        let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
+        let answer: Answer = rmp_serde::from_slice(released).unwrap();
+        assert_eq!((answer.format, &answer.open), (FORMAT, &[("web-1".into(), 2)].into()));
+        assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), released);
     }
 
     #[test]

@@ -257,7 +257,12 @@ async fn a_released_node_carries_the_claim_of_a_roll_and_obeys_its_drains() {
     if knows(&desk, &old, "backends") {
         until("it obeys", || run(&desk, &old, "backends", 0).contains("1 drained")).await;
     }
-    assert!(desk.fails(&released, &[&["roll"], &roll[..]].concat(), 3).contains("the agent is older"));
+    let second_roll = [&["roll"], &roll[..]].concat();
+    if knows(&desk, &old, "roll") {
+        assert!(desk.fails(&released, &second_roll, 1).contains("alice"), "the release respects the claim");
+    } else {
+        assert!(desk.fails(&released, &second_roll, 3).contains("the agent is older"));
+    }
     fs::remove_file(desk.path("hold")).unwrap();
     rolling.ends(0, "rolled 2 of 2").await;
     until("both have ended there", || !stores("lb-roll") && !stores("drain")).await;

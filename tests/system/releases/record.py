@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-RELEASES = ["a471d00", "4dc66b9", "3d93a36e"]
+RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba"]
 HERE = Path(__file__).resolve().parent
 CLONE_NEWNET = 0x40000000
 # The seconds in which agents that share a loopback agree, save their files and reach their HAProxy.
@@ -153,6 +153,8 @@ def store_state(desk: Desk, release: int) -> None:
         orders += ["backends add web-4 127.0.0.1:8084 --pool web", "drain web-3 --why kernel", "disable web-4 --why disk"]
         orders += ['set drain ghost {"proxy_name":"web","who":"ops","why":"gone"} --json']
         orders += ["limits set logins login/* 5/min --strict"]
+    if release >= 4:
+        orders += ["drain web-3 --why firmware", "limits set tokens llm/* 1000/min --debt"]
     desk.do(*(f"{order} --socket lb-1.sock" for order in orders))
     if release >= 3:
         store_enrolled_node(desk)
@@ -197,6 +199,8 @@ def steps(release: int) -> list[Step]:
     if release >= 3:
         all_steps += at("lb-1", "ask", "export", "balancers", "sources")
         all_steps += at("lb-1", "do", "thaw")
+    if release >= 4:
+        all_steps += at("lb-1", "shape", "backends show web-3")
     if release >= 2:
         all_steps += [{"file": "fields.txt"}, *at("lb-1", "do", "undrain web-3", "backends remove web-2")]
         all_steps += [{"haproxy": "show servers state web"}]

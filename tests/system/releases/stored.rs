@@ -41,6 +41,11 @@ async fn the_files_answers_and_flags_of_3d93a36e_hold() {
     replay(include_str!("3d93a36e.json")).await;
 }
 
+#[tokio::test]
+async fn the_files_answers_and_flags_of_3cd97aba_hold() {
+    replay(include_str!("3cd97aba.json")).await;
+}
+
 #[test]
 fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
     let recorded = json!({ "name": "web-1", "pools": ["web"], "age": { "@like": 0 } });

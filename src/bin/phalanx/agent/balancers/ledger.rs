@@ -106,3 +106,18 @@ impl AddressLedger {
         self.owners.range(Upstream { remote, id: 0 }..=Upstream { remote, id: u64::MAX }).count() as u64
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_of_3cd97aba_is_read_and_written_alike() {
+        let released = br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
+        let mut ledger = AddressLedger::restored(released);
+        assert_eq!(ledger.saved(), released);
+        let remotes = ["10.0.0.1:80", "10.0.0.2:443", "[fd00::3]:80"];
+        ledger.assign(remotes.map(|remote| Upstream { remote: remote.parse().unwrap(), id: 1 }).into());
+        assert!(ledger.users().eq(["web-1", "web-2", "web-3"]));
+    }
+}
