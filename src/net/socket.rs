@@ -99,8 +99,12 @@ impl ClosableSocket {
             );
         }
         socket.bind(&address.into())?;
+        Self::adopt(socket.into())
+    }
+
+    /// Takes over a bound socket.
+    pub(super) fn adopt(socket: std::net::UdpSocket) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        let socket: std::net::UdpSocket = socket.into();
         let state = UdpSocketState::new((&socket).into())?;
         let address = socket.local_addr()?;
         let io = tokio::net::UdpSocket::from_std(socket)?;
@@ -154,7 +158,9 @@ impl AsyncUdpSocket for ClosableSocket {
         }
         let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
         let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
-        live.io.try_io(Interest::WRITABLE, || live.state.send((&live.io).into(), transmit))
+        // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC 9000 §13.4.2).
+        let unmarked = Transmit { ecn: None, ..*transmit };
+        live.io.try_io(Interest::WRITABLE, || live.state.send((&live.io).into(), &unmarked))
     }
 
     fn poll_recv(

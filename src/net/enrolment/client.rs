@@ -177,9 +177,10 @@ async fn dial_one(applicant: Arc<Applicant>, address: SocketAddr) -> Result<(End
     let tls = tls::client_of(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
     let mut config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(unavailable)?));
     config.transport_config(super::transport(0, 1 << 20));
-    let any =
+    let any: SocketAddr =
         if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
-    let endpoint = Endpoint::client(any).map_err(unavailable)?;
+    let socket = std::net::UdpSocket::bind(any).map_err(unavailable)?;
+    let endpoint = super::endpoint(socket, None).map_err(unavailable)?;
     let connecting = endpoint.connect_with(config, address, "phalanx.issuer").map_err(unavailable)?;
     match connecting.await {
         Ok(connection) => Ok((endpoint, connection)),

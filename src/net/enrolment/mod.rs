@@ -4,11 +4,12 @@
 pub(crate) mod client;
 pub(crate) mod port;
 
-use std::sync::Arc;
+use std::{io, net::UdpSocket, sync::Arc};
 
-use quinn::{TransportConfig, VarInt};
+use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig, VarInt};
 
 use super::endpoint::FIRST_RTT;
+use super::socket::ClosableSocket;
 use crate::wire::enrolment::REQUEST;
 
 /// A connection without datagrams, on which the peer may open `streams` and send `window` bytes ahead.
@@ -23,4 +24,10 @@ fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
         .receive_window(VarInt::from_u32(window))
         .datagram_receive_buffer_size(None);
     Arc::new(config)
+}
+
+/// Opens an endpoint on the kind of socket that the cluster uses, so that both work on the same paths.
+fn endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+    let socket = Arc::new(ClosableSocket::adopt(socket)?);
+    Endpoint::new_with_abstract_socket(EndpointConfig::default(), server, socket, Arc::new(TokioRuntime))
 }

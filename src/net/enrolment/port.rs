@@ -6,9 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use quinn::{
-    Endpoint, EndpointConfig, Incoming, ServerConfig, TokioRuntime, crypto::rustls::QuicServerConfig,
-};
+use quinn::{Endpoint, Incoming, ServerConfig, crypto::rustls::QuicServerConfig};
 use rustls::{
     pki_types::{CertificateDer, UnixTime},
     sign::CertifiedKey,
@@ -61,7 +59,7 @@ impl IssuerPort {
             .max_incoming(UNWELCOMED_MAX)
             .incoming_buffer_size(INCOMING_BYTES)
             .incoming_buffer_size_total(INCOMING_BYTES_ALL);
-        let endpoint = Endpoint::new(EndpointConfig::default(), Some(config), socket, Arc::new(TokioRuntime));
+        let endpoint = super::endpoint(socket, Some(config));
         endpoint.map(Self).map_err(|source| Error::System { action: "serve on the issuer's socket", source })
     }
 

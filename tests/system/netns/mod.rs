@@ -8,6 +8,7 @@
 //! `phalanx=debug`, by which the nodes log to the terminal. `PHALANX_ALL_CASES=1` sends a megabyte over the slow links.
 
 mod balancers;
+mod ecn;
 mod hub;
 #[path = "../../../examples/multi_datacenter/links.rs"]
 mod links;
