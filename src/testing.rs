@@ -47,11 +47,13 @@ use tokio::{
 
 use crate::{
     Authority, Cluster, Config, Error, NodeId,
-    net::memory::{self, Network, Weather},
+    net::memory::{self, Bottleneck, Network, Weather},
     util::sync::lock,
 };
 
 const PORT: u16 = 7946;
+/// The packets that wait for a limited link: the usual length of a queue on Linux.
+const QUEUE: usize = 1_000;
 /// The virtual time limit of `until`.
 const LIMIT: Duration = Duration::from_secs(600);
 /// The wait for a node's initial sync. A lone node whose seeds do not answer is never synced.
@@ -164,6 +166,18 @@ impl TestCluster {
         self.network.set_latencies(apart.map(|(from, to)| ((address(from), address(to)), one_way)).collect());
     }
 
+    /// Limits the rate between zones, which are given as for [`delay`](Self::delay). Replaces the limit of an earlier call.
+    ///
+    /// Each pair of zones has one link for each direction, which their nodes share. Up to 1,000 packets wait for a link, and
+    /// further ones are dropped. The rate includes the headers of IP and UDP; at a rate of 0 nothing passes.
+    pub fn limit_rate(&self, zones: &[&[usize]], bits_per_second: u64) {
+        let mut zone_of = BTreeMap::new();
+        for (zone, nodes) in zones.iter().enumerate() {
+            zone_of.extend(nodes.iter().map(|node| (address(*node), zone)));
+        }
+        self.network.set_bottleneck(Bottleneck::new(zone_of, bits_per_second, QUEUE));
+    }
+
     /// Sets the packet loss, in percent.
     pub fn lose(&self, percent: u8) {
         self.network.set_loss(f64::from(percent.min(100)) / 100.0);
@@ -253,6 +267,16 @@ mod tests {
         let node = Cluster::new(config).unwrap();
         let address = node.start().await.unwrap().unwrap().address;
         assert!(address.port() != 0 && std::net::UdpSocket::bind(address).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_limited_rate_delays_a_value_only_between_zones() {
+        let cluster = TestCluster::start(3).await.unwrap();
+        cluster.limit_rate(&[&[2]], 800_000);
+        cluster[0].broadcast("routes", "large", &"x".repeat(200_000)).unwrap();
+        let near = cluster.until("the neighbour has it", |nodes| has(&nodes[1], "large")).await;
+        let far = near + cluster.until("the other zone has it", |nodes| has(&nodes[2], "large")).await;
+        assert!(near.as_millis() < 200 && (2..10).contains(&far.as_secs()), "{near:?}, {far:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,7 @@
-//! An in-memory network for tests on paused time, with seeded latency, loss, duplication, an MTU and partitions.
+//! An in-memory network for tests on paused time, with seeded latency, loss, duplication, an MTU, partitions, and a
+//! `bottleneck` between zones.
+
+mod bottleneck;
 
 use std::{
     cell::RefCell,
@@ -19,7 +22,15 @@ use quinn::{
 };
 use tokio::time::{Instant, Sleep};
 
+pub(crate) use self::bottleneck::Bottleneck;
 use crate::util::{clock, sync::lock};
+
+/// The bytes of IPv4 and UDP around a packet.
+const HEADERS: usize = 28;
+
+/// The addresses of a name, in order of priority.
+#[cfg(test)]
+type NameAnswer = Vec<std::collections::BTreeSet<SocketAddr>>;
 
 thread_local! {
     /// The networks that this thread has entered. Its transports bind to the last one, instead of the machine's.
@@ -50,6 +61,9 @@ struct State {
     groups: BTreeMap<SocketAddr, u8>,
     /// The latency between pairs of addresses, where it is not the weather's.
     latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>,
+    bottleneck: Option<Bottleneck>,
+    #[cfg(test)]
+    names: BTreeMap<String, NameAnswer>,
     weather: Weather,
     sent: u64,
     lost: u64,
@@ -88,6 +102,9 @@ impl Network {
             sockets: BTreeMap::new(),
             groups: BTreeMap::new(),
             latencies: BTreeMap::new(),
+            bottleneck: None,
+            #[cfg(test)]
+            names: BTreeMap::new(),
             weather,
             sent: 0,
             lost: 0,
@@ -104,14 +121,33 @@ impl Network {
         lock(&self.0).groups.insert(address, group);
     }
 
-    #[cfg(feature = "testing")]
     pub(crate) fn set_loss(&self, loss: f64) {
         lock(&self.0).weather.loss = loss;
     }
 
-    #[cfg(feature = "testing")]
     pub(crate) fn set_latencies(&self, latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>) {
         lock(&self.0).latencies = latencies;
+    }
+
+    pub(crate) fn set_bottleneck(&self, bottleneck: Bottleneck) {
+        lock(&self.0).bottleneck = Some(bottleneck);
+    }
+
+    /// The bytes that the bottleneck has carried into a zone.
+    #[cfg(test)]
+    pub(crate) fn bytes_into(&self, zone: usize) -> usize {
+        lock(&self.0).bottleneck.as_ref().map_or(0, |bottleneck| bottleneck.bytes_into(zone))
+    }
+
+    /// Sets the addresses to which a seed resolves on this network.
+    #[cfg(test)]
+    pub(crate) fn set_name(&self, seed: &str, answer: NameAnswer) {
+        lock(&self.0).names.insert(seed.into(), answer);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn resolve(&self, seed: &str) -> Option<NameAnswer> {
+        lock(&self.0).names.get(seed).cloned()
     }
 
     #[cfg(test)]
@@ -135,16 +171,25 @@ impl Network {
         state.sent += 1;
         let weather = &state.weather;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
-        let cut = group(from) != group(to) || bytes.len() + 28 > weather.mtu;
+        let cut = group(from) != group(to) || bytes.len() + HEADERS > weather.mtu;
         if cut || state.rng.f64() < weather.loss {
             state.lost += 1;
             return;
         }
+        let now = clock::monotonic();
+        let leaves = match &mut state.bottleneck {
+            Some(bottleneck) => bottleneck.pass(from, to, bytes.len() + HEADERS, now),
+            None => Some(now),
+        };
+        let Some(leaves) = leaves else {
+            state.lost += 1;
+            return;
+        };
         let copies = 1 + u32::from(state.rng.f64() < weather.duplication);
         let Some(inbox) = state.sockets.get(&to) else { return };
         let latency = state.latencies.get(&(from, to)).copied().unwrap_or(weather.latency);
         for copy in 0..copies {
-            let due = clock::monotonic() + latency + weather.jitter.mul_f64(state.rng.f64());
+            let due = leaves + latency + weather.jitter.mul_f64(state.rng.f64());
             let mut inbox = lock(inbox);
             inbox.packets.push(Reverse((due, state.sent * 2 + u64::from(copy), from, bytes.to_vec())));
             if let Some(waker) = inbox.waker.take() {

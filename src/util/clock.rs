@@ -6,8 +6,24 @@ use std::time::SystemTime;
 
 use tokio::time::Instant;
 
+#[cfg(test)]
+thread_local! {
+    /// Both clocks at the moment from which this thread's wall clock follows tokio's.
+    static WALL_ORIGIN: std::cell::Cell<Option<(SystemTime, Instant)>> = const { std::cell::Cell::new(None) };
+}
+
 pub(crate) fn wall_now() -> SystemTime {
+    #[cfg(test)]
+    if let Some((wall, since)) = WALL_ORIGIN.get() {
+        return wall + since.elapsed();
+    }
     SystemTime::now()
+}
+
+/// Makes this thread's wall clock advance with paused time. Otherwise its nodes look freshly started for the whole test.
+#[cfg(test)]
+pub(crate) fn let_wall_follow_tokio() {
+    WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
 }
 
 /// The monotonic clock, which follows tokio's paused time in tests.

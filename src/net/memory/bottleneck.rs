@@ -1,0 +1,75 @@
+//! Limits the rate between zones, as a router does: packets wait in one queue, which drops new ones when it is full.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// The links between zones. Each pair of zones has one for each direction.
+pub(crate) struct Bottleneck {
+    /// Addresses that are not listed form one more zone.
+    zones: BTreeMap<SocketAddr, usize>,
+    bits_per_second: u64,
+    queue_max: usize,
+    /// The times at which the queued packets of each link will have left.
+    queues: BTreeMap<[Option<usize>; 2], VecDeque<Instant>>,
+    /// The bytes that the links have carried into each zone.
+    carried: BTreeMap<Option<usize>, usize>,
+}
+
+impl Bottleneck {
+    pub(crate) fn new(zones: BTreeMap<SocketAddr, usize>, bits_per_second: u64, queue_max: usize) -> Self {
+        Self { zones, bits_per_second, queue_max, queues: BTreeMap::new(), carried: BTreeMap::new() }
+    }
+
+    /// Queues a packet. Returns when its last bit leaves, or `None` if it is dropped.
+    pub(super) fn pass(
+        &mut self,
+        from: SocketAddr,
+        to: SocketAddr,
+        len: usize,
+        now: Instant,
+    ) -> Option<Instant> {
+        let [from, to] = [from, to].map(|address| self.zones.get(&address).copied());
+        if from == to {
+            return Some(now);
+        }
+        let queue = self.queues.entry([from, to]).or_default();
+        while queue.front().is_some_and(|left| *left <= now) {
+            queue.pop_front();
+        }
+        if queue.len() >= self.queue_max {
+            return None;
+        }
+        let nanos = (len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?;
+        let leaves = queue.back().copied().unwrap_or(now) + Duration::from_nanos(nanos);
+        queue.push_back(leaves);
+        *self.carried.entry(to).or_default() += len;
+        Some(leaves)
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes_into(&self, zone: usize) -> usize {
+        self.carried.get(&Some(zone)).copied().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::clock;
+
+    #[test]
+    fn a_zone_shares_one_queue_that_drops_what_does_not_fit() {
+        let [a, b, far] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 1)));
+        let mut links = Bottleneck::new(BTreeMap::from([(far, 0)]), 8_000, 2);
+        let now = clock::monotonic();
+        let waits = [(a, far), (b, far), (a, far), (far, a), (a, b)]
+            .map(|(from, to)| links.pass(from, to, 100, now).map(|leaves| (leaves - now).as_millis()));
+        assert_eq!(waits, [Some(100), Some(200), None, Some(100), Some(0)]);
+        assert_eq!(links.bytes_into(0), 200);
+    }
+}
