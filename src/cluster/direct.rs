@@ -21,7 +21,7 @@ const SEND_MAX: Duration = Duration::from_secs(10);
 /// most once**: it is never resent if it may have arrived, and the error says whether it may have. Messages can be
 /// reordered; to keep an order, await each send.
 ///
-/// Messages share the nodes' connection, which is dialled if needed, at a lower priority than membership and state. A
+/// Messages share the nodes' connection, which is dialled if needed. Those above 16 KiB yield to membership and state. A
 /// transfer may take up to 20 s. Only members can send, and the certificate authenticates the sender.
 ///
 /// A channel queues up to 256 messages and 4 MiB per peer, and 1,024 and 16 MiB in total; beyond that senders get

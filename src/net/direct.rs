@@ -1,4 +1,4 @@
-//! Carries direct messages, at most once: each on its own low-priority stream, with one reply.
+//! Carries direct messages, at most once: each on its own stream, with one reply.
 
 use std::{
     net::SocketAddr,
@@ -34,8 +34,11 @@ use crate::{
     },
 };
 
+/// A longer body yields to all other streams. A shorter one takes turns with them, or the questions of a command and of a
+/// rate limit would wait for the end of a bulk transfer.
+const SHORT: usize = 16 * 1024;
 /// Below all other streams, which have priority 0.
-const PRIORITY: i32 = -1;
+const LOW_PRIORITY: i32 = -1;
 /// Connections tried per message: one may be replaced or evicted before the message is written.
 const CONNECTIONS: usize = 4;
 
@@ -96,7 +99,7 @@ async fn ask_once(
     let (mut stream, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
     // Before lowering the priority: the peer expects the stream's kind promptly.
     write_kind(&mut stream, DIRECT).await.map_err(|_| LOST)?;
-    let _ = stream.set_priority(PRIORITY); // it was opened a moment ago
+    yield_if_long(&stream, &body);
     shared.counters.directs_sent.one();
     let write = async {
         write_long(shared, &conn, DIRECT_COMES, &mut stream, head).await?;
@@ -117,6 +120,12 @@ async fn ask_once(
         }
         // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
         () = async { let _ = write.await; std::future::pending().await } => Err(LOST),
+    }
+}
+
+fn yield_if_long(stream: &SendStream, body: &Bytes) {
+    if body.len() > SHORT {
+        let _ = stream.set_priority(LOW_PRIORITY); // if the stream has ended, the next write fails
     }
 }
 
@@ -180,7 +189,6 @@ async fn take(
     send: &mut SendStream,
     recv: &mut RecvStream,
 ) -> Result<(), FrameFault> {
-    let _ = send.set_priority(PRIORITY);
     let size = read_size(recv, HEAD_LEN_MAX).await?;
     let head = read_slow(recv, size).await?;
     let size = read_size(recv, DIRECT_LEN_MAX).await?;
@@ -204,6 +212,7 @@ async fn take(
         room = timeout(ROOM_WITHIN, conn.directs.room(bytes.len())) => room.map_err(|_| FrameFault::TooSlow)?,
         _ = send.stopped() => return Err(FrameFault::Lost),
     };
+    yield_if_long(send, &bytes);
     within(DIRECT_COMES, send.write_all(&[outcome])).await?;
     shared.expect_frame(bytes.len());
     write_long(shared, conn, DIRECT_COMES, send, bytes).await?;
