@@ -36,8 +36,10 @@ const ASK_MAX: Duration = Duration::from_secs(2);
 const NEXT_SERVER: Duration = Duration::from_millis(600);
 /// The most system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
-/// The most targets resolved. One that answers is enough, since it knows all members.
+/// The most targets resolved in one lookup.
 const HOSTS_MAX: usize = 16;
+/// So many of them are drawn without regard to priority and weight, so that every target is tried in time.
+const HOSTS_AT_RANDOM: usize = 4;
 /// How many addresses of one host are taken, of each family.
 const ADDRESSES_MAX: usize = 8;
 const FILE_LEN_MAX: u64 = 1 << 16;
@@ -230,6 +232,9 @@ fn chosen(targets: Vec<Target>) -> impl Iterator<Item = Target> {
     let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
     let mut drawn: Vec<_> = targets.into_iter().map(|target| (draw(&target), target)).collect();
     drawn.sort_by(|(a, one), (b, other)| one.priority.cmp(&other.priority).then(a.total_cmp(b)));
+    if drawn.len() > HOSTS_MAX {
+        random.shuffle(&mut drawn[HOSTS_MAX - HOSTS_AT_RANDOM..]);
+    }
     drawn.into_iter().map(|(_, target)| target).take(HOSTS_MAX)
 }
 

@@ -188,6 +188,13 @@ fn the_first_priority_and_the_greatest_weight_are_chosen_of_many() {
 }
 
 #[test]
+fn targets_of_a_later_priority_are_chosen_too() {
+    let targets =
+        (0..1_000).map(|n| Target { priority: u16::from(n >= 16), weight: 0, port: 7, host: "h".into() });
+    assert!(chosen(targets.collect()).any(|target| target.priority == 1));
+}
+
+#[test]
 fn the_systems_servers_are_read_as_resolvers_do() {
     for (text, servers) in [
         (
