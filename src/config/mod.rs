@@ -117,6 +117,8 @@ pub struct Config {
     /// Two or three stable seeds are enough, since any of them supplies all members. Seeds are resolved and contacted
     /// periodically while the node runs, so that partitions heal; each costs a few packets a minute. The list may
     /// include the node itself, so all nodes can share it.
+    ///
+    /// Every address of a name is tried. Each must lead to one node, so a balanced or anycast address cannot be a seed.
     pub seeds: Vec<String>,
 
     /// A file of further seeds, one per line; `#` starts a comment. Default: none.
@@ -364,8 +366,7 @@ impl fmt::Debug for Config {
 pub enum Profile {
     /// One host or one rack: round trips far below a millisecond, hardly a packet lost.
     Local,
-    /// One data centre, or some that are near one another: round trips of some milliseconds, and up to about 100 ms
-    /// between zones.
+    /// One data centre or several: round trips of some milliseconds within a zone, and up to 300 ms between zones.
     #[default]
     Lan,
     /// Most nodes are far from most others, over links that are slow, lossy or costly.

@@ -179,6 +179,7 @@ impl Running {
             cluster: identity.cluster_name().into(),
             node_id: driver.node_id(),
             max_connections: config.max_connections,
+            has_zone: config.zone.is_some(),
         };
         let clock = CoreClock::new();
         let transport = Transport::bind(net.clone(), in_force, host)?;
@@ -439,6 +440,9 @@ impl Running {
         match output {
             Output::Send { to, bytes } => {
                 transport.send(&to, bytes); // drops are counted
+            }
+            Output::SendOnStream { to, bytes } => {
+                transport.send_on_stream(&to, bytes);
             }
             Output::Dial { to, address } => transport.dial(&to, address),
             Output::Redial { to, address } => transport.redial(&to, address),
@@ -709,6 +713,10 @@ impl Running {
 }
 
 impl Core {
+    fn run_timers(&mut self, now: Now) {
+        self.protocol.handle_timeout_on(&|peer| self.transport.path(peer), now);
+    }
+
     fn now(&mut self, clock: CoreClock) -> Now {
         let now = clock.now();
         self.latest = self.latest.max(now.time);
@@ -761,7 +769,7 @@ async fn run_timer(guard: RuntimeGuard) {
         if !has_rung {
             return;
         }
-        run.step(Protocol::handle_timeout);
+        run.step_if(|_| true, Core::run_timers);
     }
 }
 

@@ -1,10 +1,12 @@
 //! Resolves and dials seeds from the configuration, a file or a `SeedSource`.
 //!
 //! Seeds are contacted for as long as the node runs, so that partitions merge, and are resolved again at each attempt.
-//! The core decides when (`proto::membership::seeds`).
+//! The core decides when (`proto::membership::links::seeds`), and `dialling` which addresses.
+
+mod dialling;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{Arc, Weak},
@@ -17,15 +19,14 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use self::dialling::{DIALS, SeedDialler};
 use crate::{
-    Error, NodeId, NodeStatus, SeedSource,
+    Error, NodeId, SeedSource,
     config::{SEEDS_FILE_LEN_MAX, Seed, read_bounded, seeds_in},
     driver::{
         known_peers::ABSENT_MAX,
-        routes::is_local,
         running::{Running, incumbent},
     },
-    net::reach,
     proto::{Protocol, membership::links::seeds::Answer},
     types::error::OneLine,
     util::{
@@ -45,18 +46,13 @@ use crate::driver::srv::Resolver;
 const THOROUGH: Duration = Duration::from_secs(60);
 /// Time limit for resolving a name. A resolver with two dead servers takes 20 s.
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
-/// How many addresses of one seed are dialled at a time.
-const DIALS: usize = 16;
 
 /// How often a seeds file is checked for changes.
 const FILE_POLL: Duration = Duration::from_secs(2);
 /// The most invalid lines of a seeds file that are logged.
 const FAULTS_LOGGED: usize = 10;
 
-/// The node that answered at each address.
-type Met = BTreeMap<SocketAddr, NodeId>;
-
-/// Addresses in order of priority: a set is dialled only if no earlier one admits us.
+/// Addresses in order of priority.
 type Found = Vec<BTreeSet<SocketAddr>>;
 
 #[derive(Clone)]
@@ -70,10 +66,10 @@ pub(super) enum SeedOrigin {
 
 pub(super) enum SeedOutcome {
     Joined(NodeId),
-    /// Every address belongs to a member already.
+    /// Every address belongs to a member already, or to this node.
     Known,
-    /// The seed is this node.
-    Ourselves,
+    /// Some addresses belong to members, and others do not. Has the failure of one that this attempt has dialled.
+    InPart(Option<Error>),
     Failed(Error),
 }
 
@@ -82,9 +78,17 @@ impl SeedOutcome {
     fn answer(&self, of: &SeedOrigin) -> Answer {
         match self {
             Self::Joined(node) if matches!(of, SeedOrigin::Seed(_)) => Answer::Member(node.clone()),
-            Self::Joined(_) | Self::Known | Self::Ourselves => Answer::NobodyElse,
+            Self::Joined(_) | Self::Known => Answer::NobodyElse,
             Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => Answer::Refused,
-            Self::Failed(_) => Answer::Silence,
+            // One address that refuses must not delay the retries of the others by its back-off.
+            Self::Failed(_) | Self::InPart(_) => Answer::Silence,
+        }
+    }
+
+    fn in_part(self) -> Self {
+        match self {
+            Self::Failed(error) => Self::InPart(Some(error)),
+            _ => Self::InPart(None),
         }
     }
 
@@ -93,7 +97,7 @@ impl SeedOutcome {
         match self {
             Self::Joined(_) => self,
             Self::Failed(known) if incumbent(&known).is_some() => Self::Failed(known),
-            Self::Failed(_) | Self::Known | Self::Ourselves => Self::Failed(error),
+            Self::Failed(_) | Self::Known | Self::InPart(_) => Self::Failed(error),
         }
     }
 }
@@ -131,13 +135,12 @@ impl Drop for Registration {
 
 /// Dials a seed whenever the core asks for it. Sends the first outcome to `first`.
 pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::Sender<SeedOutcome>) {
-    let mut first = Some(first);
-    let mut met = Met::new();
     let mut failures = Faults::default();
     let mut thorough: Option<Instant> = None;
     let mut faulty_lines = Vec::new();
     let begun = clock::monotonic();
     let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else { return };
+    let mut dialler = SeedDialler::new(registration.number, &seed, first);
     loop {
         seed.wait_until_due(&registration.due).await;
         if let SeedOrigin::File(path) = &seed {
@@ -150,7 +153,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
             thorough = Some(now);
         }
         let patience = if is_thorough { limits::HANDSHAKE } else { limits::ANSWER };
-        let outcome = try_seed(&alive, &seed, &mut met, patience).await;
+        let outcome = try_seed(&alive, &seed, &mut dialler, patience).await;
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may be cut off itself.
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
             && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
@@ -159,7 +162,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
         let answer = if is_overdue { Answer::NobodyElse } else { outcome.answer(&seed) };
         alive.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(alive);
-        if let SeedOutcome::Failed(error) = &outcome {
+        if let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome {
             let code = if let Error::Refused { code, .. } = error { Some(*code) } else { None };
             let is_logged = (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
             if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
@@ -174,9 +177,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
             }
         }
         let is_over = matches!(outcome, SeedOutcome::Known) || is_given_up;
-        if let Some(first) = first.take() {
-            let _ = first.try_send(outcome); // the channel has one slot per seed
-        }
+        dialler.report(outcome);
         if is_over && matches!(seed, SeedOrigin::Known(_)) {
             return; // all are members, or gone for good
         }
@@ -206,148 +207,57 @@ async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
     read.unwrap_or_else(|_| Err(Error::NotRunning)).map(|bytes| seeds_in(&bytes))
 }
 
-/// Contacts each seed once. Returns how many admitted this node.
+/// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses to the background.
 pub(super) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
-    let mut tries = JoinSet::new();
+    let (first, mut outcomes) = mpsc::channel(seeds.len().max(1));
     for seed in seeds {
-        let run = Arc::clone(run);
-        tries.spawn(async move {
-            let origin = SeedOrigin::Seed(seed.clone());
-            let outcome = try_seed(&run, &origin, &mut Met::new(), limits::HANDSHAKE).await;
-            if let SeedOutcome::Failed(error) = &outcome {
-                tracing::warn!(
-                    seed = %shown(&seed),
-                    error = %OneLine(&error),
-                    advice = "check the address, the certificates, and that UDP is open both ways",
-                    "joining through an address failed"
-                );
-            }
-            matches!(outcome, SeedOutcome::Joined(_))
-        });
+        run.spawn(contact_once(Arc::clone(run), SeedOrigin::Seed(seed), first.clone()));
     }
+    drop(first);
     let mut answered = 0;
-    while let Some(result) = tries.join_next().await {
-        answered += usize::from(result.unwrap_or(false));
+    while let Some(outcome) = outcomes.recv().await {
+        answered += usize::from(matches!(outcome, SeedOutcome::Joined(_) | SeedOutcome::InPart(_)));
     }
     answered
 }
 
-async fn try_seed(run: &Arc<Running>, seed: &SeedOrigin, met: &mut Met, patience: Duration) -> SeedOutcome {
-    let mut found = match seed.resolve().await {
+async fn contact_once(run: Arc<Running>, seed: SeedOrigin, first: mpsc::Sender<SeedOutcome>) {
+    let registration = Registration::take(&run);
+    let mut dialler = SeedDialler::new(registration.number, &seed, first);
+    let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
+    if let SeedOutcome::Failed(error) = &outcome {
+        tracing::warn!(
+            seed = %seed.shown(),
+            error = %OneLine(&error),
+            advice = "check the address, the certificates, and that UDP is open both ways",
+            "joining through an address failed"
+        );
+    }
+    dialler.report(outcome);
+}
+
+async fn try_seed(
+    run: &Arc<Running>,
+    seed: &SeedOrigin,
+    dialler: &mut SeedDialler,
+    patience: Duration,
+) -> SeedOutcome {
+    let found = match seed.resolve().await {
         Ok(found) => found,
         Err(error) => return SeedOutcome::Failed(error),
     };
     run.note_seeds_at(found.iter().flatten());
-    if !matches!(seed, SeedOrigin::Seed(_)) {
-        return dial_non_members(run, found.into_iter().flatten().collect(), met, patience).await;
-    }
-    if found.iter().all(BTreeSet::is_empty) {
+    if matches!(seed, SeedOrigin::Seed(_)) && found.iter().all(BTreeSet::is_empty) {
         return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
     }
-    let names_us = found.iter().flatten().any(|address| is_own(run, *address));
-    // Skip addresses of a family that the socket cannot reach, unless the name has no others.
-    let has_way = |address: &SocketAddr| reach::wrong_family(run.bound.ip(), *address).is_none();
-    let has_others = names_us || found.iter().flatten().any(has_way);
-    for addresses in &mut found {
-        addresses.retain(|address| !is_own(run, *address) && (has_way(address) || !has_others));
-    }
-    let is_found = |at: SocketAddr| found.iter().any(|addresses| addresses.contains(&canonical(at)));
-    if let Some(node) = met.values().find(|node| live_address(run, node).is_some_and(is_found)) {
-        return SeedOutcome::Joined(node.clone()); // it is a member already
-    }
-    let mut worst = SeedOutcome::Ourselves;
-    for addresses in found {
-        let Some(first) = addresses.first().copied() else { continue };
-        match dial_all(run, addresses.into_iter().collect(), patience).await {
-            SeedOutcome::Joined(node) => {
-                met.clear();
-                met.insert(first, node.clone());
-                return SeedOutcome::Joined(node);
-            }
-            SeedOutcome::Failed(error) => worst = worst.or(error),
-            SeedOutcome::Ourselves | SeedOutcome::Known => {}
-        }
-    }
-    worst
-}
-
-/// The address of a node's connection or, with an overlay, of any alive member: its own neighbours watch that one.
-fn live_address(run: &Running, node: &NodeId) -> Option<SocketAddr> {
-    if let Some(remote) = run.remote_of(node) {
-        return Some(remote);
-    }
-    let (member, has_overlay) = run.read(|protocol| (protocol.node(node), protocol.has_overlay()))?;
-    let member = member?;
-    (has_overlay && member.status == NodeStatus::Alive).then_some(member.address)
-}
-
-/// Dials every address that is not a member's, a few at a time: any may be in another partition.
-async fn dial_non_members(
-    run: &Arc<Running>,
-    addresses: BTreeSet<SocketAddr>,
-    met: &mut Met,
-    patience: Duration,
-) -> SeedOutcome {
-    let Some((members, alive)) = run.read(|protocol| (protocol.peer_addresses(), protocol.alive())) else {
-        return SeedOutcome::Ourselves;
-    };
-    // Behind NAT, a member's advertised address differs from the dialled one.
-    let is_known = |address: &SocketAddr| {
-        members.contains(address) || met.get(address).is_some_and(|node| alive.contains(node))
-    };
-    let strangers = addresses.into_iter().filter(|address| !is_known(address));
-    let mut strangers: Vec<_> = strangers.filter(|address| !is_own(run, *address)).collect();
-    let mut outcome = SeedOutcome::Known;
-    while !strangers.is_empty() {
-        let some = strangers.split_off(strangers.len().saturating_sub(DIALS));
-        let mut dials = JoinSet::new();
-        for address in some {
-            let run = Arc::clone(run);
-            dials.spawn(async move { (address, run.dial_seed(address, patience).await) });
-        }
-        while let Some(dialled) = dials.join_next().await {
-            match dialled {
-                Ok((address, Ok(Some(node)))) => {
-                    met.insert(address, node.clone());
-                    outcome = SeedOutcome::Joined(node);
-                }
-                Ok((_, Err(error))) => outcome = outcome.or(error),
-                Ok((_, Ok(None))) | Err(_) => {} // this node, or aborted: the node stops
-            }
-        }
-        // The new peers may have announced the remaining ones by now.
-        let Some(members) = run.read(Protocol::peer_addresses) else { return outcome };
-        strangers.retain(|address| !members.contains(address));
-    }
-    outcome
-}
-
-/// Dials the addresses, a few at a time, until one lets us in.
-pub(super) async fn dial_all(
-    run: &Arc<Running>,
-    addresses: Vec<SocketAddr>,
-    patience: Duration,
-) -> SeedOutcome {
-    let mut addresses = addresses.into_iter();
-    let mut dials = JoinSet::new();
-    let mut worst = SeedOutcome::Ourselves;
-    loop {
-        while dials.len() < DIALS
-            && let Some(address) = addresses.next()
-        {
-            let run = Arc::clone(run);
-            dials.spawn(async move { run.dial_seed(address, patience).await });
-        }
-        match dials.join_next().await {
-            None => return worst,
-            Some(Ok(Ok(Some(node)))) => return SeedOutcome::Joined(node),
-            Some(Ok(Err(error))) => worst = worst.or(error),
-            Some(Ok(Ok(None)) | Err(_)) => {} // this node, or aborted: the node stops
-        }
-    }
+    dialler.attempt(run, found, patience).await
 }
 
 async fn resolve(seed: &Seed) -> Result<Found, Error> {
+    #[cfg(test)]
+    if let Some(found) = crate::net::memory::current().and_then(|network| network.resolve(&shown(seed))) {
+        return Ok(found);
+    }
     match seed {
         Seed::Address(address) => Ok(vec![BTreeSet::from([canonical(*address)])]),
         Seed::Host(host, port) => {
@@ -471,16 +381,6 @@ fn canonical(address: SocketAddr) -> SocketAddr {
         IpAddr::V6(ip) if ip.is_unicast_link_local() => address, // the scope id names the network
         ip => SocketAddr::new(ip.to_canonical(), address.port()),
     }
-}
-
-/// Whether dialling the address would reach this node.
-fn is_own(run: &Running, address: SocketAddr) -> bool {
-    let bound = canonical(run.bound);
-    if address == bound || address == canonical(run.advertised()) {
-        return true;
-    }
-    // Bound to every address of the host: it is ours if the host has it.
-    bound.ip().is_unspecified() && address.port() == bound.port() && is_local(address.ip())
 }
 
 #[cfg(test)]

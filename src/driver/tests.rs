@@ -1,6 +1,7 @@
 //! Tests of whole nodes, with certificates and QUIC, on the in-memory network and paused time.
 
 mod absences;
+mod links;
 mod slow_key;
 
 use std::{
@@ -16,10 +17,8 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Authority, Cluster, Config, Error, Identity, NodeId, NodeStatus, SignatureScheme, SigningKey,
     StateChange, StateStream, StateType, SyncableState, Validity,
-    driver::seeds::{self, SeedOutcome},
     net::memory::{self, Network, Weather},
     util::{clock, sync::lock},
-    wire::limits,
 };
 
 const PORT: u16 = 7946;
@@ -426,23 +425,5 @@ mod slow {
             let there = node.states(&of).into_iter().map(|record| (record.key.clone(), record));
             assert_eq!(seen, there.collect(), "sim seed {sim_seed}");
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_seed_of_two_hundred_addresses_is_found_behind_those_that_are_silent() {
-        let world = world(Weather::default());
-        let fleet = world.fleet(2).await;
-        let late = world.node(201).await;
-        until("all see all", || late.cluster_size() == 3).await;
-        let dials = || late.stats().net.dials;
-        let before = dials();
-        let run = late.driver().run().unwrap();
-        // The last of them is a node.
-        let addresses: Vec<_> = (3..=200).map(address).chain([address(2)]).collect();
-        let dialling = tokio::spawn(async move { seeds::dial_all(&run, addresses, limits::HANDSHAKE).await });
-        sleep(Duration::from_secs(1)).await;
-        assert_eq!(dials() - before, 16, "so many at a time");
-        assert!(matches!(dialling.await.unwrap(), SeedOutcome::Joined(node) if node == id("n2")));
-        assert!(fleet.iter().all(|node| node.cluster_size() == 3));
     }
 }

@@ -17,11 +17,15 @@ use tokio::{
 
 use crate::{
     NodeId,
-    net::{Closed, ConnectionInfo, Shared, budget::Budgets, close, silence::SilenceDetector},
+    net::{
+        Closed, ConnectionInfo, Shared, budget::Budgets, close, congestion::ShortQueue, path::FrameArrivals,
+        silence::SilenceDetector,
+    },
     util::{clock, sync::lock},
     wire::{
         hello::Introduction,
         limits::{self, DIRECT_BYTES_SENT, DIRECT_OPEN_MAX},
+        path::PathReport,
     },
 };
 
@@ -47,6 +51,7 @@ pub(crate) struct Conn {
     pub(crate) budgets: Arc<Mutex<Budgets>>,
     pub(super) used: AtomicU64,
     pub(super) silence: Mutex<SilenceDetector>,
+    arrivals: Mutex<FrameArrivals>,
     /// Whether `shaper::watch` runs.
     pub(super) is_watched: Arc<AtomicBool>,
     /// The cause of a local close, which quinn does not keep.
@@ -79,6 +84,7 @@ impl Conn {
             streams: Semaphore::new(limits::STREAMS_OPEN_MAX as usize),
             used: AtomicU64::new(0),
             silence: Mutex::default(),
+            arrivals: Mutex::new(FrameArrivals::new(now.into_std())),
             is_watched: Arc::default(),
             closing: Mutex::default(),
         })
@@ -107,6 +113,14 @@ impl Conn {
 
     pub(super) fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
+    }
+
+    pub(super) fn path(&self) -> Option<PathReport> {
+        let now = clock::monotonic().into_std();
+        let controller = self.connection.congestion_state().into_any().downcast::<ShortQueue>().ok()?;
+        let stats = self.connection.stats();
+        let arrived = lock(&self.arrivals).sample(&stats.frame_rx, now);
+        Some(controller.history.report(arrived, stats.path.rtt, controller.has_room(), now))
     }
 
     pub(super) fn link(&self) -> ConnectionInfo {

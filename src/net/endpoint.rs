@@ -18,7 +18,7 @@ use rustls::{
 use crate::{
     Error,
     identity::{self, Identity},
-    net::{first::InitialFilter, tls::Tls},
+    net::{congestion::ShortQueueFactory, first::InitialFilter, tls::Tls},
     util::clock,
     wire::limits::{DIRECT_OPEN_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
@@ -54,6 +54,8 @@ pub(super) const INCOMING_BYTES_ALL: u64 = 4 << 20;
 pub(super) const FIRST_RTT: Duration = Duration::from_millis(100);
 /// The initial RTT when dialling a peer that may start at any moment: with a call each second, it is found in 0.4 s.
 const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
+/// The initial RTT towards another site, where needless repeats may fill a thin link (RFC 9002 §6.2.2).
+const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
 
 fn transport(dialled: bool, first_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
@@ -61,6 +63,7 @@ fn transport(dialled: bool, first_rtt: Duration) -> Arc<TransportConfig> {
         .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
         .keep_alive_interval(dialled.then_some(KEEP_ALIVE))
         .initial_rtt(first_rtt)
+        .congestion_controller_factory(Arc::new(ShortQueueFactory::default()))
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
@@ -84,10 +87,10 @@ pub(crate) fn establish_flow(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(WINDOW + 1));
 }
 
-/// The configurations for `Transport::dial` and for `Transport::dial_missing`.
-pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 2], Error> {
+/// The configurations for `Transport::dial`, for `Transport::dial_missing`, and for far hosts.
+pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error> {
     let tls = Arc::new(tls.client_config()?);
-    Ok([FIRST_RTT, FIRST_RTT_OF_MISSING].map(|first_rtt| {
+    Ok([FIRST_RTT, FIRST_RTT_OF_MISSING, FIRST_RTT_OF_FAR].map(|first_rtt| {
         let mut config = ClientConfig::new(Arc::clone(&tls) as _);
         config.transport_config(transport(true, first_rtt));
         config
@@ -104,6 +107,12 @@ pub(crate) fn server_config(tls: &Arc<Tls>) -> Result<ServerConfig, Error> {
         .incoming_buffer_size(INCOMING_BYTES)
         .incoming_buffer_size_total(INCOMING_BYTES_ALL);
     Ok(config)
+}
+
+pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
+    let mut config = server.clone();
+    config.transport_config(transport(false, FIRST_RTT_OF_FAR));
+    config
 }
 
 /// Derives the stateless-reset and connection-id keys from the node's private key, so that after a crash the next

@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use crate::{
-    net::{Shared, client_hello::HelloGate},
+    net::{Shared, client_hello::HelloGate, far_dials::is_brief},
     wire::limits::HANDSHAKE,
 };
 
@@ -39,7 +39,9 @@ tokio::task_local! {
 
 /// Completes an incoming handshake.
 pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
-    let config = Arc::clone(&shared.sessions.configs().server);
+    let configs = shared.sessions.configs();
+    let is_slow = shared.far_dials.is_slow(incoming.remote_address(), HANDSHAKE);
+    let config = Arc::clone(if is_slow { &configs.far_server } else { &configs.server });
     let Some(device) = shared.tls.device() else {
         return timeout(HANDSHAKE, async { incoming.accept_with(config)?.await }).await;
     };
@@ -66,7 +68,13 @@ pub(super) fn connect(
     patience: Duration,
 ) -> Result<impl Future<Output = Ended> + use<>, ConnectError> {
     let configs = shared.sessions.configs();
-    let config = if patience < HANDSHAKE { &configs.caller } else { &configs.client };
+    let config = if shared.far_dials.is_slow(address, patience) {
+        &configs.far
+    } else if is_brief(patience) {
+        &configs.caller
+    } else {
+        &configs.client
+    };
     let begin = || endpoint.connect_with(config.clone(), address, &shared.sessions.server_name(address));
     let (connecting, driver) = if shared.tls.device().is_some() { intercept(begin) } else { (begin(), None) };
     let mut connecting = connecting?;

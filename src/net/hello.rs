@@ -57,7 +57,6 @@ pub(crate) async fn accept(
     unvalidated: Option<OwnedSemaphorePermit>,
 ) {
     let remote = incoming.remote_address();
-    #[cfg(feature = "metrics")]
     let begun = clock::monotonic();
     let span = span(&shared, remote, false);
     let ended = admit(&shared, incoming, unvalidated).await;
@@ -65,6 +64,10 @@ pub(crate) async fn accept(
     #[cfg(feature = "metrics")]
     shared.host.handshake(false, result(&ended), begun.elapsed());
     if let Err(closed) = ended {
+        // The dialler gives up at about the same time as this side, so either may end a stalled handshake.
+        if begun.elapsed() > HANDSHAKE / 2 {
+            shared.far_dials.note_stalled(remote);
+        }
         shared.refused(remote, &closed);
     }
 }
@@ -354,7 +357,11 @@ pub(crate) async fn dial(
     #[cfg(feature = "metrics")]
     let begun = clock::monotonic();
     let span = span(shared, address, true);
+    shared.far_dials.note_unanswered(address);
     let ended = dial_once(shared, address, expected, patience).await;
+    if ended.as_ref().err().is_none_or(Closed::is_refusal) {
+        shared.far_dials.note_answer(address);
+    }
     close_span(shared, &span, &ended);
     #[cfg(feature = "metrics")]
     shared.host.handshake(true, result(&ended), begun.elapsed());
@@ -385,6 +392,7 @@ async fn dial_once(
     if let Some(obstacle) = reach::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(obstacle.text));
     }
+    let patience = if shared.far_dials.is_slow(address, patience) { HANDSHAKE } else { patience };
     let handshake = handshake::connect(shared, &endpoint, address, patience)
         .map_err(|error| Closed::lost(error.to_string()))?;
     let connection = answer(shared, address, patience, handshake)

@@ -2,24 +2,26 @@
 //! passes on nothing from a peer before admitting it.
 //!
 //! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `first` (Initial packets), `handshake` and `client_hello`
-//! (slow keys), `hello` (admission), `own_dials`, `reach` (failed dials).
+//! (slow keys), `hello` (admission), `own_dials`, `far_dials`, `reach` (failed dials).
 //!
-//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`, `port_probe`.
+//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`, `path`, `port_probe`.
 //!
-//! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by `budget` and `shaper`, and
-//! counted in `stats`.
+//! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by `budget`, `congestion` and
+//! `shaper`, and counted in `stats`.
 //!
 //! `enrolment` is an issuer's port and its client, apart from all of these.
 
 mod budget;
 mod client_hello;
 pub(crate) mod close;
+mod congestion;
 mod conn;
 mod datagram;
 mod direct;
 mod endpoint;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
+mod far_dials;
 mod first;
 mod frame;
 mod handshake;
@@ -27,6 +29,7 @@ mod hello;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod memory;
 mod own_dials;
+mod path;
 mod pool;
 mod port_probe;
 mod progress;
@@ -44,6 +47,7 @@ mod tls;
 
 use std::{
     net::{IpAddr, SocketAddr},
+    ops::ControlFlow,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -57,7 +61,7 @@ use rustls::pki_types::UnixTime;
 use serde::Serialize;
 use tokio::{
     runtime::Handle,
-    sync::{Notify, Semaphore},
+    sync::{Notify, Semaphore, SemaphorePermit},
     task::JoinSet,
 };
 
@@ -66,6 +70,7 @@ pub(crate) use self::stats::Peak;
 use self::{
     budget::{HandshakeGate, PeerBudgets, Penalties},
     conn::Conn,
+    far_dials::FarDials,
     own_dials::OwnDials,
     pool::ConnectionPool,
     serve::HostEvents,
@@ -92,9 +97,13 @@ use crate::{
         log_backoff::{Faults, Repeats},
         sync::lock,
     },
-    wire::{CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits},
+    wire::{CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits, path::PathReport},
 };
 
+/// A connection counts as receiving for this long after a packet.
+const ARRIVING: Duration = Duration::from_secs(1);
+/// The time that an ack may wait behind the first packets of a transfer on a thin link.
+const ACK_DUE: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for connections to drain.
 const DRAIN: Duration = Duration::from_secs(1);
 /// The delay before `Transport::dial_missing` tries again.
@@ -108,6 +117,7 @@ pub(crate) struct NetConfig {
     pub(crate) cluster: String,
     pub(crate) node_id: NodeId,
     pub(crate) max_connections: usize,
+    pub(crate) has_zone: bool,
 }
 
 /// Receives the transport's events, on the transport's tasks. Methods must not block. They may call the transport,
@@ -194,6 +204,7 @@ pub(crate) struct Shared {
     tasks: Mutex<Option<JoinSet<()>>>,
     pool: Mutex<ConnectionPool>,
     own_dials: OwnDials,
+    far_dials: FarDials,
     connections_max: AtomicUsize,
     events: HostEvents,
     streams: Streams,
@@ -277,6 +288,7 @@ impl Transport {
         let now = clock::monotonic();
         let shared = Arc::new(Shared {
             connections_max: AtomicUsize::new(config.max_connections),
+            far_dials: FarDials::new(config.has_zone),
             config,
             host,
             tls,
@@ -320,11 +332,27 @@ impl Transport {
     }
 
     /// Dials although a silent connection exists. The new one replaces it; a failure changes nothing.
+    ///
+    /// A connection on which packets arrive first gets `ACK_DUE` to show that it works in both directions. Its acks may
+    /// wait behind the peer's transfer, which a new connection would end.
     pub(crate) fn redial(&self, peer: &NodeId, address: SocketAddr) {
-        if lock(&self.shared.pool).begin_redial(peer) {
-            self.shared.counters.dials_anew.one();
-            self.shared.dial(peer, address);
+        if !lock(&self.shared.pool).begin_redial(peer) {
+            return;
         }
+        let shared = Arc::clone(&self.shared);
+        let peer = peer.clone();
+        self.shared.spawn(async move {
+            if shared.path(&peer).is_some_and(|path| path.since_arrival < ARRIVING) {
+                tokio::time::sleep(ACK_DUE).await;
+                if shared.has_acknowledged(&peer, ACK_DUE) {
+                    shared.dial_ended(&peer, address, None);
+                    return;
+                }
+            }
+            shared.counters.dials_anew.one();
+            shared.far_dials.note_unanswered(address); // after a cut, all connections to a site are silent
+            shared.dial(&peer, address);
+        });
     }
 
     /// Dials briefly to see whether a peer is back, regardless of other connections and dials. Ends in `connected`, or
@@ -336,6 +364,10 @@ impl Transport {
         let shared = Arc::clone(&self.shared);
         let peer = peer.clone();
         self.shared.spawn(async move {
+            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address, limits::ANSWER).await else {
+                shared.missing_dialled(&peer, address, None);
+                return;
+            };
             let end = clock::monotonic() + limits::ANSWER;
             let failure = loop {
                 let left = end.saturating_duration_since(clock::monotonic());
@@ -365,11 +397,21 @@ impl Transport {
         address: SocketAddr,
         patience: Duration,
     ) -> Result<NodeId, Error> {
+        let _turn = self.shared.far_dials.turn(address, patience).await;
         hello::dial(&self.shared, address, None, patience).await
     }
 
     /// Sends a message, as a datagram if the path takes it. Never blocks; `false`: dropped and counted.
     pub(crate) fn send(&self, peer: &NodeId, bytes: Bytes) -> bool {
+        self.send_by(datagram::send, peer, bytes)
+    }
+
+    fn send_by(
+        &self,
+        send: fn(&Arc<Shared>, &Arc<Conn>, Bytes) -> bool,
+        peer: &NodeId,
+        bytes: Bytes,
+    ) -> bool {
         let shared = &self.shared;
         let routed = match lock(&shared.pool).route(peer) {
             pool::Route::Through(conn) => Some((conn, bytes)),
@@ -384,12 +426,22 @@ impl Transport {
             pool::Route::Nowhere => None,
         };
         if let Some((conn, bytes)) = routed
-            && datagram::send(shared, &conn, bytes)
+            && send(shared, &conn, bytes)
         {
             return true;
         }
         shared.counters.messages_dropped.one();
         false
+    }
+
+    /// Sends a message on the peer's message stream whatever its size, behind a backlog that `send` would not wait for.
+    pub(crate) fn send_on_stream(&self, peer: &NodeId, bytes: Bytes) -> bool {
+        self.send_by(stream::send_behind_backlog, peer, bytes)
+    }
+
+    /// The evidence of the peer's connection, if it has one.
+    pub(crate) fn path(&self, peer: &NodeId) -> Option<PathReport> {
+        self.shared.path(peer)
     }
 
     /// Sends a direct message and waits for the reply: see `direct::ask`.
@@ -535,12 +587,43 @@ impl Shared {
         let shared = Arc::clone(self);
         let peer = peer.clone();
         self.spawn(async move {
+            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address, limits::HANDSHAKE).await
+            else {
+                shared.dial_ended(&peer, address, None);
+                return;
+            };
             let result = match shared.ban_of(&peer) {
                 None => hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE).await.map(drop),
                 Some(closed) => Err(closed.refusal(address)),
             };
             shared.dial_ended(&peer, address, result.err());
         });
+    }
+
+    /// Waits until a dial may begin. Breaks if the peer has acknowledged a packet meanwhile, which makes the dial needless.
+    async fn await_turn(
+        &self,
+        peer: &NodeId,
+        address: SocketAddr,
+        patience: Duration,
+    ) -> ControlFlow<(), Option<SemaphorePermit<'_>>> {
+        let asked = clock::monotonic();
+        let Some(turn) = self.far_dials.turn(address, patience).await else {
+            return ControlFlow::Continue(None);
+        };
+        if self.has_acknowledged(peer, asked.elapsed()) {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(Some(turn))
+    }
+
+    fn has_acknowledged(&self, peer: &NodeId, within: Duration) -> bool {
+        self.path(peer).is_some_and(|path| path.since_ack < within)
+    }
+
+    fn path(&self, peer: &NodeId) -> Option<PathReport> {
+        let conn = lock(&self.pool).open(peer)?;
+        conn.path()
     }
 
     fn endpoint(&self) -> Option<Endpoint> {

@@ -25,6 +25,9 @@ pub(super) struct SessionConfigs {
     pub(super) client: ClientConfig,
     /// The client configuration for `Transport::dial_missing`.
     pub(super) caller: ClientConfig,
+    /// The configurations for hosts that may be at another site.
+    pub(super) far: ClientConfig,
+    pub(super) far_server: Arc<ServerConfig>,
 }
 
 pub(super) struct Sessions {
@@ -57,7 +60,7 @@ impl Sessions {
 
 fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<SessionConfigs>, Error> {
     let credentials = Arc::clone(&tls.in_force().get());
-    let [client, caller] = endpoint::client_configs(tls)?;
+    let [client, caller, far] = endpoint::client_configs(tls)?;
     let mut server = endpoint::server_config(tls)?;
     if let Some(before) = before {
         // Keeps the key with which the endpoint validates address tokens.
@@ -65,5 +68,6 @@ fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<Sessio
         server = before.clone();
         server.crypto = crypto;
     }
-    Ok(Arc::new(SessionConfigs { credentials, server: Arc::new(server), client, caller }))
+    let far_server = Arc::new(endpoint::for_far_clients(&server));
+    Ok(Arc::new(SessionConfigs { credentials, server: Arc::new(server), client, caller, far, far_server }))
 }

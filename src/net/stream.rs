@@ -34,7 +34,10 @@ use crate::{
     util::{clock, sync::lock},
     wire::{
         CloseCode, StreamEvent, StreamId, codec,
-        limits::{EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, HEADER, PROGRESS, STILL},
+        limits::{
+            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, HEADER,
+            PROGRESS, STILL,
+        },
     },
 };
 
@@ -73,14 +76,23 @@ impl Turn {
 
 /// Returns `false` if the queue is full or the message exceeds a frame.
 pub(crate) fn send_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
+    conn.messages.len() < MESSAGES_MAX && queue_message(shared, conn, bytes, MESSAGE_BYTES_MAX)
+}
+
+/// Like `send_message`, with the limits of a backlog of hand-offs. No peer can ask for those.
+pub(super) fn send_behind_backlog(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
+    queue_message(shared, conn, bytes, BACKLOG_LEN_MAX)
+}
+
+fn queue_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes, bytes_max: usize) -> bool {
     let size = bytes.len();
     let queue = &conn.messages;
     let waiting = queue.bytes.load(Relaxed);
-    if size > FRAME_LEN_MAX || (waiting > 0 && waiting + size > MESSAGE_BYTES_MAX) {
+    if size > FRAME_LEN_MAX || (waiting > 0 && waiting + size > bytes_max) {
         return false;
     }
     let sender = queue.sender.get_or_init(|| {
-        let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
+        let (sender, receiver) = mpsc::channel(BACKLOG_MAX);
         shared.spawn(write_messages(Arc::clone(shared), Arc::clone(conn), receiver));
         sender
     });

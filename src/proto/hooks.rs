@@ -26,7 +26,7 @@ impl Protocol {
     pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange) {
         match change {
             MemberChange::Connected => {
-                let retry = self.retry_wait();
+                let retry = self.swim.timeouts.before_retry(&self.cx);
                 self.spreader.expect_acks_from(&mut self.cx, retry, id);
             }
             MemberChange::Introduced { is_new } => {

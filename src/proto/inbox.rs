@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use crate::NodeId;
+use crate::proto::dissemination::confirm::on_ask_held;
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::{Io, Now, Output, Protocol, ProtocolConfig};
 use crate::wire::{
     Accusation, Ack, AskHeld, AskHeldOf, Chain, CloseCode, Conflict, DotList, Dots, Forget, Held, HeldBy,
     ListHeads, ListPiece, Malformed, Nack, NeedChain, NeedClaim, NeedList, NeedPiece, Ping, PingReq, Reached,
-    RecordBatch, SeenAt, SignedClaim, Solicit, SyncStatus, TheList, Took, codec, kind, packed,
+    RecordBatch, SeenAt, SignedClaim, Solicit, Span, SyncStatus, TheList, Took, codec, kind, packed,
 };
 
 /// Limits amplification: each small part of a message may cause a large answer.
@@ -54,6 +55,7 @@ pub(super) enum Part {
     PortClosed(Solicit),
     HandingOver,
     Overrule(Dots),
+    InTransit(Span),
     /// An optional part of a newer wire version.
     Unknown,
 }
@@ -93,6 +95,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::PORT_CLOSED => Part::PortClosed(codec::decode(body)?),
         kind::HANDING_OVER => Part::HandingOver,
         kind::OVERRULE => Part::Overrule(codec::decode(body)?),
+        kind::IN_TRANSIT => Part::InTransit(codec::decode(body)?),
         kind::LACKED => Part::Lacked(codec::decode(body)?),
         kind::ASK_HELD_OF => Part::AskHeldOf(codec::decode(body)?),
         kind::HELD_BY => Part::HeldBy(codec::decode(body)?),
@@ -133,6 +136,7 @@ pub(super) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
         | kind::PACKED
         | kind::FORGET
         | kind::CONFLICT
+        | kind::IN_TRANSIT
         | kind::PORT_CLOSED => decode(kind, &body),
         kind if kind >= codec::OPTIONAL_FROM => Ok(Part::Unknown),
         _ => Err(Malformed("a part that may not be spread")),
@@ -169,7 +173,6 @@ impl Protocol {
         self.enter(now);
         if *from != self.me && self.cx.members.get(from).is_some() {
             self.hear(from);
-            self.sync_state.note_slow_transfer(self.cx.io.entered);
             self.lists.note_arriving(from, now);
         }
     }
@@ -209,7 +212,7 @@ impl Protocol {
             Part::Took(took) => self.on_took(from, &took),
             Part::News(news) => self.on_news(from, &news),
             Part::Pull(pull) => self.on_pull(from, &pull),
-            Part::AskHeld(ask) => self.on_ask_held(from, &ask),
+            Part::AskHeld(ask) => on_ask_held(&mut self.cx, &self.store, from, &ask),
             Part::Held(held) => self.on_poll_answer(from, held, true),
             Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
             Part::AskHeldOf(request) => self.on_ask_held_of(from, request),
@@ -257,6 +260,9 @@ impl Protocol {
             }
             Part::Conflict(conflict) => self.cx.on_conflict(&mut self.swim.report_limit, from, &conflict),
             Part::PortClosed(report) => self.on_port_closed(from, &report),
+            Part::InTransit(span) => {
+                self.spreader.in_transit.note(span, self.cx.now.time);
+            }
             Part::Unknown => self.cx.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }

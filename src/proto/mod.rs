@@ -13,7 +13,7 @@
 //! broadcast, remove ───────────────────► records ⇄ store ──► Change, Stored, Apply
 //!                                           ▲ ▼
 //! handle_stream ───────────────────────► push_pull ────────► OpenStream, Frame, Finish, Synced
-//! handle_timeout ──► timers ───────────► the part that set the timer
+//! handle_timeout_on ──► timers ────────► the part that set the timer
 //! ```
 //!
 //! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`; only `hooks` go up.
@@ -76,7 +76,7 @@ use self::{
 use crate::{EventData, EventKind, NodeId, NodeInfo, NodeStatus};
 
 // The vocabulary of all parts, which import it from here.
-use self::io::{Io, context::Context};
+use self::io::{Io, PathReports, context::Context};
 use self::membership::table::members::{Member, Members, RingPlace};
 use self::store::{Effect, EntryKey, Store, Vector, ranges::Ranges};
 use self::{sync_state::SyncState, timers::Timer};
@@ -171,25 +171,34 @@ impl Protocol {
     }
 
     /// Runs all timers that are due.
-    pub(crate) fn handle_timeout(&mut self, now: Now) {
+    pub(crate) fn handle_timeout_on(&mut self, paths: PathReports<'_>, now: Now) {
         self.enter(now);
         while let Some(timer) = self.cx.io.timers.pop_due(now.time) {
-            self.handle_timer(timer);
+            self.handle_timer(timer, paths);
         }
     }
 
-    fn handle_timer(&mut self, timer: Timer) {
+    /// Runs the timers of a core that has no transport.
+    #[cfg(any(test, feature = "fuzzing", feature = "bench"))]
+    pub(crate) fn handle_timeout(&mut self, now: Now) {
+        self.handle_timeout_on(&|_| None, now);
+    }
+
+    fn handle_timer(&mut self, timer: Timer, paths: PathReports<'_>) {
         match timer {
             Timer::Period => self.begin_period(),
             Timer::ExpectedPing => self.check_expected_ping(),
-            Timer::ProbeDirect(seq) => self.ask_helpers(seq, None),
-            Timer::ProbeEnd(seq) => self.end_probe(seq),
+            Timer::ProbeDirect(seq) => {
+                self.swim.prober.judge_path(&self.cx, seq, paths);
+                self.ask_helpers(seq, None);
+            }
+            Timer::ProbeEnd(seq) => self.end_probe(seq, paths),
             Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.cx, ping),
             Timer::HelpEnd(ping) => self.swim.prober.end_help(ping),
-            Timer::SolicitEnd(ping) => self.end_solicited(ping),
+            Timer::SolicitEnd(ping) => self.end_solicited(ping, paths),
             Timer::Suspicion(id) => self.begin_check(&id),
             Timer::EarlyCheck(id) => self.check_early(&id),
-            Timer::CheckEnd(id) => self.end_check(&id),
+            Timer::CheckEnd(id) => self.end_check(&id, paths),
             Timer::PortCheck(id) => self.continue_port_check(&id),
             Timer::PortTest => self.swim.port_tests.test_next(&mut self.cx, &mut self.swim.ports),
             Timer::Settled(id) => self.cx.members.forget_slow_start(&id),
@@ -198,14 +207,14 @@ impl Protocol {
             Timer::Sign => self.retry_signing(),
             Timer::Dial(id) => self.dial_planned(&id),
             Timer::Overlay => self.plan_overlay(),
-            Timer::DialMissing(id) => self.dial_missing(&id),
+            Timer::DialMissing(id) => self.dial_missing(&id, paths),
             Timer::DialAbsent => self.swim.dial_absent(&mut self.cx),
             Timer::Seed(number) => self.ask_seed(number),
             Timer::Bootstrap => self.poll_synced(),
             Timer::HealPartition => self.heal_partition(),
             Timer::Announce => self.announce(),
             Timer::Flush => self.flush(),
-            Timer::Handoff(number) => self.redelegate(number),
+            Timer::Handoff(number) => self.review_handoff(number, paths),
             Timer::Gossip => self.gossip(),
             Timer::PushPull => self.push_pull(),
             Timer::Stalled(stream) => self.give_up_stalled(stream),

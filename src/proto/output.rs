@@ -14,12 +14,14 @@ pub(crate) enum Output {
     /// Send a message, unreliably: as a datagram if it fits, else on the peer's message stream. While the peer is being
     /// dialled, it waits in a bounded queue.
     Send { to: NodeId, bytes: Bytes },
+    /// Send a hand-off on the peer's message stream whatever its size, behind a backlog of up to `BACKLOG_LEN_MAX`.
+    SendOnStream { to: NodeId, bytes: Bytes },
     /// Connect to a peer, unless connected or dialling. Ends in `handle_connected` or `handle_dial_failed`.
     Dial { to: NodeId, address: SocketAddr },
     /// Replace a silent connection. The core is notified neither of the old one's end nor of a failure.
     Redial { to: NodeId, address: SocketAddr },
-    /// Dial a member that may have restarted, even if connected or dialling. Give up within a second, since the dial is
-    /// repeated. Only a refusal goes to `handle_dial_failed`.
+    /// Dial a member that may have restarted, even if connected or dialling. Give up on a near one within a second, since
+    /// the dial is repeated. Only a refusal goes to `handle_dial_failed`.
     DialMissing { to: NodeId, address: SocketAddr },
     /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is one.
     ProbePort { of: NodeId, address: SocketAddr, probe: u64 },

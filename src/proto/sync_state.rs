@@ -1,12 +1,9 @@
 //! How far this replica is in sync. Push-pull advances it; it stands below all rooms, so that each may read it.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use crate::StateType;
 use crate::proto::{EntryKey, Ranges, Time};
-
-/// A transfer without a byte for this long counts as stopped.
-pub(super) const QUIET: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SyncState {
@@ -15,15 +12,13 @@ pub(crate) struct SyncState {
     is_introduced: bool,
     /// When the store last changed.
     changed: Time,
-    /// When the transport last reported the progress of a frame or a message.
-    slow_at: Option<Time>,
     /// Dots of deleted records that are still to be dropped, a page at a time.
     pub(super) purges: VecDeque<(EntryKey, Ranges)>,
 }
 
 impl SyncState {
     pub(super) fn new(now: Time) -> Self {
-        Self { is_synced: false, is_introduced: false, changed: now, slow_at: None, purges: VecDeque::new() }
+        Self { is_synced: false, is_introduced: false, changed: now, purges: VecDeque::new() }
     }
 
     /// Whether the initial sync is complete.
@@ -51,16 +46,6 @@ impl SyncState {
 
     pub(super) fn note_change(&mut self, now: Time) {
         self.changed = now;
-    }
-
-    /// Whether a slow transfer is running, behind which pings and acks may be queued.
-    pub(super) fn has_slow_transfer(&self, now: Time) -> bool {
-        self.slow_at.is_some_and(|at| now.since(at) < QUIET)
-    }
-
-    /// Notes that the transport has reported progress, which it does only for frames that take long.
-    pub(super) fn note_slow_transfer(&mut self, now: Time) {
-        self.slow_at = Some(now);
     }
 
     /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its records.

@@ -213,6 +213,12 @@ fn the_other_bytes_of_3d93a36e_are_what_they_were() {
 }
 
 #[test]
+fn a_notice_of_a_backlog_keeps_its_bytes() {
+    let bytes = packet(kind::IN_TRANSIT, &Span { zone: Some("z".into()), lo: 1, hi: 2 });
+    assert_eq!(bytes[1..], [173, 5, 0x93, 0xa1, b'z', 1, 2]);
+}
+
+#[test]
 fn the_messages_without_a_body_keep_their_kinds() {
     let kinds =
         [kind::GONE, kind::DONE, kind::HANDING_OVER, kind::BACKLOG, kind::ACK_LATER, kind::NEEDS_HELP];

@@ -79,12 +79,16 @@ pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
 pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 << 20;
 /// The part of both limits that one peer may use: a quarter.
 pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
-/// [`FRAME`] for direct messages and replies, which have the lowest priority. The sender has its own time-out.
+/// [`FRAME`] for direct messages and replies, of which long ones have the lowest priority. The sender has its own time-out.
 pub(crate) const DIRECT_COMES: Duration = Duration::from_secs(20);
 /// Direct messages that one handler works on at a time.
 pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
 pub(crate) const EXCHANGES_MAX: usize = 2;
+/// Bytes of hand-offs that wait in the stream to one relay: two minutes at 256 kbit/s. Push-pull brings further ones.
+pub(crate) const BACKLOG_LEN_MAX: usize = 4 << 20;
+/// The number of such hand-offs.
+pub(crate) const BACKLOG_MAX: usize = 16_384;
 /// Dots in one pull. A node that lacks more starts a push-pull.
 pub(crate) const PULL_MAX: u64 = 64;
 /// Handshakes from one address. The burst admits all nodes of one test machine at once.

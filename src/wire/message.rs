@@ -75,6 +75,8 @@ pub(crate) mod kind {
     pub(crate) const LEASES: u8 = 171;
     /// The `Dots` of orders without a valid signer, which most members lack.
     pub(crate) const OVERRULE: u8 = 172;
+    /// The `Span` to which a backlog of hand-offs is on its way.
+    pub(crate) const IN_TRANSIT: u8 = 173;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]

@@ -14,6 +14,7 @@ pub(crate) mod later_version;
 pub(crate) mod limits;
 pub(crate) mod message;
 pub(crate) mod packed;
+pub(crate) mod path;
 #[cfg(test)]
 mod tests;
 mod unknown_fields;

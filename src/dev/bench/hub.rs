@@ -76,7 +76,7 @@ impl Hub {
         self.pass_time();
         broadcast(&mut self.peer, &self.of, self.written, value, self.ms);
         let sent = drain(&mut self.peer).into_iter().filter_map(|output| match output {
-            Output::Send { bytes, .. } => Some(bytes),
+            Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => Some(bytes),
             _ => None,
         });
         let sent: Vec<_> = sent.collect();
@@ -147,7 +147,7 @@ fn number_of(message: &Bytes) -> Option<u64> {
 /// The acknowledgement of each message that a core has just sent.
 fn answers(core: &mut Protocol) -> Vec<(NodeId, Bytes)> {
     let sent = drain(core).into_iter().filter_map(|output| match output {
-        Output::Send { to, bytes } => Some((to, number_of(&bytes)?)),
+        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => Some((to, number_of(&bytes)?)),
         _ => None,
     });
     let answer = |(from, number)| {

@@ -101,7 +101,7 @@ fn pass(from: &mut Protocol, to: &mut Protocol, ms: u64) -> bool {
     let has_any = !outputs.is_empty();
     for output in outputs {
         let (stream, event) = match output {
-            Output::Send { bytes, .. } => {
+            Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => {
                 to.handle_message(&sender, &bytes, at(ms));
                 continue;
             }

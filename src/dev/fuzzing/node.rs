@@ -156,7 +156,7 @@ impl CheckedCore {
 
     fn see(&mut self, output: &Output) {
         match output {
-            Output::Send { to, bytes } => {
+            Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                 assert_ne!(*to, self.me, "a message to itself");
                 assert!(bytes.len() <= limits::FRAME_LEN_MAX, "a message of {} bytes", bytes.len());
                 assert!(

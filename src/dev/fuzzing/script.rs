@@ -167,12 +167,13 @@ impl World {
         let end = &mut self.ends[at];
         for output in outputs {
             match &output {
-                Output::Send { to, .. } if *to != other => continue,
+                Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other => continue,
                 Output::OpenStream { to, stream } if *to != other => {
                     end.others.push((to.clone(), *stream));
                     continue;
                 }
                 Output::Send { .. }
+                | Output::SendOnStream { .. }
                 | Output::OpenStream { .. }
                 | Output::Frame { .. }
                 | Output::Finish { .. }
@@ -254,7 +255,7 @@ impl World {
         let (me, from) = (named(at), named(1 - at));
         let now = self.now;
         let (stream, what) = match output {
-            Output::Send { bytes, .. } => {
+            Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => {
                 if !lost {
                     self.ends[at].node.core.handle_message(&from, &bytes, now);
                 }

@@ -70,7 +70,7 @@ fn talk() -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
                 let twin =
                     |stream: StreamId| StreamId(if stream.0 % 2 == 1 { stream.0 + 1 } else { stream.0 - 1 });
                 match output {
-                    Output::Send { to: receiver, bytes } => {
+                    Output::Send { to: receiver, bytes } | Output::SendOnStream { to: receiver, bytes } => {
                         if receiver == peer {
                             ends[to].core.handle_message(&me, &bytes, at(ms));
                         }

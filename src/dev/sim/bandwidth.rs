@@ -13,7 +13,10 @@ use super::{
 use crate::{
     NodeId,
     dev::sim::{FaultKind, Pid, Step, World, micros, process::CoreInput},
-    wire::{StreamEvent, limits},
+    wire::{
+        StreamEvent, limits,
+        path::{PathCondition, PathReport},
+    },
 };
 
 /// The bytes of IP, UDP and QUIC around a packet's payload.
@@ -23,7 +26,7 @@ const QUEUE_MAX: Duration = Duration::from_millis(500);
 /// The unsent bytes that QUIC accepts for one stream.
 const STREAM_WINDOW: usize = 1 << 20;
 /// The unsent bytes of a message stream from which the transport drops messages.
-const MESSAGES_MAX: usize = STREAM_WINDOW + 256 * 1024;
+const MESSAGES_MAX: usize = STREAM_WINDOW + limits::BACKLOG_LEN_MAX;
 const UNLIMITED: u64 = BYTES_PER_MICRO * 1_000_000;
 
 /// A host's address, and whether the direction is towards it.
@@ -90,6 +93,23 @@ impl World {
     #[cfg(test)]
     pub(crate) fn carried(&self, node: &NodeId) -> [u64; 2] {
         [true, false].map(|is_inward| self.lines.lines[&(self.address_of(node), is_inward)].carried)
+    }
+
+    /// Reports the connections of a process on which a line is passing a stream. QUIC's acks are not simulated on others.
+    pub(super) fn paths_of(&self, pid: Pid) -> BTreeMap<NodeId, PathReport> {
+        let mut paths = BTreeMap::new();
+        for &(conn, end, _) in self.lines.backlogs.keys() {
+            let conn = &self.conns[conn];
+            let [from, to] = conn.seen_from(end);
+            let is_open = conn.ends == [EndState::Open; 2] && !conn.forgotten && !self.procs[to].paused;
+            if from == pid && is_open && self.passes(from, to) && self.passes(to, from) {
+                let answer_within = self.link_of(from, to).delay * 2 + QUEUE_MAX;
+                let path =
+                    PathReport { answer_within, condition: PathCondition::Queued, ..PathReport::default() };
+                paths.insert(self.procs[to].id.clone(), path);
+            }
+        }
+        paths
     }
 
     /// The narrowest line between two processes, if there is a limit.

@@ -220,8 +220,9 @@ impl World {
             return;
         }
         let now = self.now_of(pid);
+        let paths = self.paths_of(pid);
         let process = &mut self.procs[pid];
-        process.core.handle_timeout(now);
+        process.core.handle_timeout_on(&|peer| paths.get(peer).copied(), now);
         let due = process.core.poll_timeout();
         self.require_of(pid, Checker::timers(due.map(Time::as_micros), now.time.as_micros()));
         if self.checked {
@@ -273,6 +274,7 @@ impl World {
         let (checked, record) = (self.checked && !self.is_liar(pid), &mut self.procs[pid].record);
         match output {
             Output::Send { to, bytes } => self.send(pid, &to, bytes),
+            Output::SendOnStream { to, bytes } => self.send_on_stream(pid, &to, bytes),
             Output::Dial { to, address } => self.dial(pid, to, address),
             Output::DialMissing { to, address } => self.begin_dial(pid, DialReason::Missing(to), address),
             Output::ProbePort { of, address, probe } => self.probe_port(pid, of, address, probe),

@@ -360,7 +360,7 @@ fn report(world: &World) {
     );
 }
 
-fn band_asked_for() -> Option<Range<u64>> {
+pub(crate) fn band_asked_for() -> Option<Range<u64>> {
     if let Ok(seed) = std::env::var("PHALANX_SIM_SEED") {
         let seed: u64 = seed.parse().expect("PHALANX_SIM_SEED is a number");
         return Some(seed..seed + 1);

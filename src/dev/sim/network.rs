@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    fn link_of(&self, from: Pid, to: Pid) -> LinkSettings {
+    pub(super) fn link_of(&self, from: Pid, to: Pid) -> LinkSettings {
         self.link_between(self.procs[from].address, self.procs[to].address)
     }
 
@@ -95,6 +95,16 @@ impl World {
     pub(super) fn send(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         let bytes = self.altered(pid, bytes);
         if self.is_liar(pid) { self.send_corrupted(to, bytes) } else { self.transmit(pid, to, bytes) }
+    }
+
+    pub(super) fn send_on_stream(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
+        match self.procs[pid].conns.get(to) {
+            Some(&conn) if !self.is_liar(pid) => {
+                let message = Parcel::Message(self.altered(pid, bytes));
+                self.put_parcel((conn, self.conns[conn].end_of(pid), 0), message);
+            }
+            _ => self.send(pid, to, bytes),
+        }
     }
 
     pub(super) fn transmit(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {

@@ -186,14 +186,6 @@ mod slow {
         fleet.heal();
         fleet.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 8)).await;
         serve(&limits, 1, 3_000).await;
-        // The nodes draw other random timers in each run, so the time of their recovery varies.
-        for half_seconds in 1.. {
-            let used = serve(&limits, 1, 500).await;
-            println!("{used} % of the limit is used");
-            if used >= 95 {
-                break;
-            }
-            assert!(half_seconds < 60, "the limit is not used again after the partition");
-        }
+        assert!(serve(&limits, 1, 500).await >= 95);
     }
 }

@@ -119,7 +119,7 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
     let (server, greedy) = (world.node("server"), world.node("greedy"));
     let mut most = 0;
     for dials in 1..=8 {
-        greedy.transport.redial(&id("server"), server.address());
+        greedy.transport.dial_missing(&id("server"), server.address());
         until(|| {
             most = most.max(server.admitted());
             server.transport.counters().accepted == dials

@@ -181,6 +181,7 @@ fn config(name: &str, cluster: &str) -> NetConfig {
         cluster: cluster.into(),
         node_id: id(name),
         max_connections: 512,
+        has_zone: false,
     }
 }
 

@@ -11,7 +11,7 @@ use crate::wire::{Packet, kind, packed};
 
 /// Consecutive updates are batched for this long: the most that batching adds to the latency of a write.
 const BATCH_TIME: Duration = Duration::from_millis(1);
-/// The most bulk bytes in flight; slightly less than a connection buffers, so that it drops nothing.
+/// The most bulk bytes in flight. Further writes wait in the outbox, where newer values replace them.
 const BULK_AHEAD: usize = 6 * BULK_LEN;
 /// The most batches per flush, which bounds how long it blocks the core; the rest follows after `BATCH_TIME`.
 const FLUSH_MAX: usize = 32;
@@ -26,7 +26,7 @@ pub(super) struct Batcher {
     waiting: VecDeque<Bytes>,
     urgent: bool,
     number: u64,
-    /// Local bulk batches, in flight until all their hand-offs end or one times out.
+    /// Local bulk batches, in flight until all their hand-offs end or one is reviewed.
     bulk: Vec<Weak<Batch>>,
     flushed: Option<Time>,
     flushed_urgent: Option<Time>,
@@ -37,7 +37,7 @@ impl Batcher {
         !self.waiting.is_empty()
     }
 
-    /// Takes a batch out of the bulk window, so that a silent relay does not hold up the others.
+    /// Takes a batch out of the bulk window, so that a far or silent relay does not hold up the others.
     pub(super) fn release(&mut self, batch: &Arc<Batch>) {
         self.bulk.retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
     }
@@ -88,13 +88,13 @@ impl Protocol {
     /// Flushes now, or `BATCH_TIME` after the previous flush if that was recent.
     pub(in crate::proto) fn plan_flush(&mut self) {
         let now = self.cx.now;
-        let Spreader { batcher, handoffs, .. } = &self.spreader;
+        let batcher = &self.spreader.batcher;
         let Some(flushed) = batcher.flushed.filter(|flushed| now.time.since(*flushed) < BATCH_TIME) else {
             self.flush();
             return;
         };
         self.cx.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
-        if batcher.may_flush_urgent(&self.store, handoffs.len(), now.time)
+        if batcher.may_flush_urgent(&self.store, self.spreader.pending(), now.time)
             && let Some(batch) = self.next_batch()
         {
             self.spreader.batcher.flushed_urgent = Some(now.time);
@@ -108,7 +108,7 @@ impl Protocol {
             if self.cx.io.counters.records_signed - signed > SIGNED_MAX {
                 break;
             }
-            if !self.spreader.batcher.may_flush(&self.store, self.spreader.handoffs.len()) {
+            if !self.spreader.batcher.may_flush(&self.store, self.spreader.pending()) {
                 return; // the next ack flushes again
             }
             // Peers' records may have superseded all that waited.
@@ -124,6 +124,7 @@ impl Protocol {
         let mut payload = Packet::new();
         let mut urgent = self.spreader.batcher.take_updates(&mut payload);
         let hurries = self.store.next_lane() == Some(SendLane::Urgent);
+        let may_wait = !hurries && payload.is_empty();
         let is_bulk = !hurries && self.store.unspread_bytes() > BULK_FROM;
         let limit = match (is_bulk, payload.is_empty()) {
             (true, true) => BULK_LEN,
@@ -167,6 +168,7 @@ impl Protocol {
             payload: payload.into_parts(),
             urgent,
             has_local_writes,
+            may_wait,
             repetitions: 0,
         });
         batcher.bulk.retain(|batch| batch.strong_count() > 0);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::forwarded_polls::neighbour_to_ask;
-use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
+use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Store, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType};
@@ -188,16 +188,6 @@ impl Protocol {
         self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });
     }
 
-    pub(in crate::proto) fn on_ask_held(&mut self, from: &NodeId, ask: &AskHeld) {
-        let holds = self
-            .store
-            .kept_type(&ask.state_type)
-            .is_some_and(|state_type| self.store.holds(&state_type, &ask.source, ask.epoch, ask.seq));
-        // Older versions skip `LACKED`.
-        let answer = if holds { kind::HELD } else { kind::LACKED };
-        self.cx.send_part(from, answer, &Held { ticket: ask.ticket });
-    }
-
     /// Takes a member's own answer to a poll.
     pub(in crate::proto) fn on_poll_answer(&mut self, from: &NodeId, Held { ticket }: Held, holds: bool) {
         let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
@@ -235,4 +225,13 @@ impl Protocol {
     pub(in crate::proto) fn running_confirms(&self) -> impl DoubleEndedIterator<Item = &u64> {
         self.confirms.0.keys()
     }
+}
+
+pub(in crate::proto) fn on_ask_held(cx: &mut Context, store: &Store, from: &NodeId, ask: &AskHeld) {
+    let holds = store
+        .kept_type(&ask.state_type)
+        .is_some_and(|state_type| store.holds(&state_type, &ask.source, ask.epoch, ask.seq));
+    // Older versions skip `LACKED`.
+    let answer = if holds { kind::HELD } else { kind::LACKED };
+    cx.send_part(from, answer, &Held { ticket: ask.ticket });
 }

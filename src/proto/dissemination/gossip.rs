@@ -9,7 +9,13 @@ use crate::wire::{DotList, Dots, Packet, kind, limits};
 use crate::{NodeId, StateType};
 
 /// Gives the relays time to deliver before a change is gossiped.
-const NEWS_AGE: Duration = Duration::from_millis(30);
+pub(super) const NEWS_AGE: Duration = Duration::from_millis(30);
+/// The wait before a pull from another site. Its digest may have overtaken the records, and a copy is dear on that link.
+const FAR_PULL_WAIT: Duration = Duration::from_secs(1);
+/// The most digests that wait for such a pull.
+const FAR_PULLS_MAX: usize = 64;
+/// The most ranges in each of them.
+const FAR_RANGES_MAX: usize = 1_024;
 /// The most ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
 /// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull brings the rest.
@@ -21,6 +27,8 @@ const CROSS_ZONE_PERCENT: u8 = 2;
 pub(crate) struct Gossip {
     /// Version vector entries that changed since they were last gossiped, with the time of the first change.
     news: BTreeMap<EntryKey, Time>,
+    /// The dots that far peers have announced and this node lacked, with the time to pull them.
+    far_pulls: BTreeMap<NodeId, (Time, DotList)>,
 }
 
 impl Gossip {
@@ -37,6 +45,20 @@ impl Gossip {
     /// Queues a changed version vector entry for gossip.
     pub(crate) fn queue(&mut self, of: &StateType, source: &NodeId, epoch: u64, now: Now) {
         self.news.entry((of.clone(), source.clone(), epoch)).or_insert(now.time);
+    }
+
+    /// Keeps a far peer's digest for later, unless an earlier one waits. A digest is only a hint.
+    fn defer_pull(&mut self, peer: &NodeId, missing: DotList, now: Time) {
+        let ranges: usize = missing.dots.iter().map(|dots| dots.ranges.len()).sum();
+        if self.far_pulls.len() < FAR_PULLS_MAX && ranges <= FAR_RANGES_MAX {
+            self.far_pulls.entry(peer.clone()).or_insert((now + FAR_PULL_WAIT, missing));
+        }
+    }
+
+    fn take_due_pull(&mut self, now: Time) -> Option<(NodeId, DotList)> {
+        let peer = self.far_pulls.iter().find(|(_, (due, _))| *due <= now)?.0.clone();
+        let (_, missing) = self.far_pulls.remove(&peer)?;
+        Some((peer, missing))
     }
 
     /// Takes the entries that are due and fit in a datagram.
@@ -77,6 +99,10 @@ impl Protocol {
             return;
         }
         self.repeat_lists();
+        if let Some((peer, list)) = self.gossip.take_due_pull(self.cx.now.time) {
+            let (missing, count) = self.missing_dots(&peer, &list);
+            self.pull(&peer, &missing, count);
+        }
         if self.gossip.news.is_empty() {
             return;
         }
@@ -99,6 +125,16 @@ impl Protocol {
 
     /// Pulls the records that a peer's digest shows to be missing.
     pub(in crate::proto) fn on_news(&mut self, from: &NodeId, list: &DotList) {
+        let (missing, count) = self.missing_dots(from, list);
+        if count > 0 && self.cx.members.is_far(from) {
+            self.gossip.defer_pull(from, missing, self.cx.now.time);
+        } else {
+            self.pull(from, &missing, count);
+        }
+    }
+
+    /// Returns the dots of a digest that are neither here nor in transit, and their number.
+    fn missing_dots(&mut self, from: &NodeId, list: &DotList) -> (DotList, u64) {
         let mut missing = Vec::new();
         let mut count = 0_u64;
         for dots in &list.dots {
@@ -112,18 +148,25 @@ impl Protocol {
                 self.raise_epoch_for_records(from, dots.epoch);
                 continue;
             }
+            if self.spreader.in_transit.may_bring(&self.cx, &state_type, from) {
+                continue;
+            }
             let lacking = theirs.minus(self.store.ranges(&state_type, &dots.source, dots.epoch));
             count = count.saturating_add(lacking.count());
             if !lacking.is_empty() {
                 missing.push(Dots { ranges: lacking.to_wire(), ..dots.clone() });
             }
         }
+        (DotList { dots: missing }, count)
+    }
+
+    fn pull(&mut self, from: &NodeId, missing: &DotList, count: u64) {
         if count == 0 {
             return;
         }
         self.cx.io.counters.gossip_useful += 1;
         if count <= limits::PULL_MAX {
-            self.cx.send_part(from, kind::PULL, &DotList { dots: missing });
+            self.cx.send_part(from, kind::PULL, missing);
         } else {
             self.sync_early(from);
         }
@@ -136,7 +179,10 @@ impl Protocol {
         let mut count = 0_u64;
         for dots in &list.dots {
             let kept = self.store.kept_type(&dots.state_type).filter(|of| !self.sync_state.is_purging(of));
-            let Some(state_type) = kept else { continue };
+            let Some(state_type) = kept.filter(|of| !self.spreader.in_transit.may_bring(&self.cx, of, from))
+            else {
+                continue;
+            };
             let Some(wanted) = Ranges::from_wire(&dots.ranges) else { continue };
             count = count.saturating_add(wanted.count());
             if count > limits::PULL_MAX || packet.len() > REPLY_LEN {

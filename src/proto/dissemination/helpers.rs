@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Batch, Handoff, Route};
 use crate::NodeId;
-use crate::proto::{Context, Member, Members, Now, Time};
+use crate::proto::{Context, Members, Now, Time};
 use crate::wire::Span;
 
 /// How long a peer counts as needing help. It says so again whenever it probes a path, at least every 40 s.
@@ -37,7 +37,7 @@ impl HelpRequests {
 
     /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it was in vain.
     pub(super) fn is_handed_back(self, cx: &Context, from: &NodeId, span: &Span) -> bool {
-        self.needs_help(cx, from) && !is_within(cx.members.me(), span)
+        self.needs_help(cx, from) && !cx.members.me().is_within(span)
     }
 }
 
@@ -73,9 +73,10 @@ impl Handoff {
     pub(super) fn next_helper(
         &self,
         members: &Members,
+        relay: &NodeId,
         helpers_into: impl Fn(&Span) -> Vec<NodeId>,
     ) -> Option<NodeId> {
-        if members.is_direct(&self.to) && !self.tried.contains(&self.to) {
+        if members.is_direct(relay) && !self.tried.contains(relay) {
             return None;
         }
         helpers_into(&self.span).into_iter().min_by_key(|helper| self.last_attempt_at(helper))
@@ -84,9 +85,5 @@ impl Handoff {
 
 /// Whether a hand-off gives a part of this node's own zone to a member outside that part.
 pub(super) fn is_handing_back(members: &Members, to: &NodeId, span: &Span) -> bool {
-    span.zone == members.me().body.zone && members.get(to).is_some_and(|member| !is_within(member, span))
-}
-
-pub(super) fn is_within(member: &Member, span: &Span) -> bool {
-    span.zone == member.body.zone && (span.lo..=span.hi).contains(&member.place)
+    span.zone == members.me().body.zone && members.get(to).is_some_and(|member| !member.is_within(span))
 }

@@ -3,6 +3,8 @@
 //!
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
+//! - `review`: whether a hand-off is lost or still on its way. `streams`: the backlog of each relay.
+//! - `in_transit`: notices that keep repairs from repeating a backlog.
 //! - `retries`: what a hand-off's sender does with the ack, or without it.
 //! - `relays`: splitting the ring and choosing a relay for each range.
 //! - `helpers`: ranges that only another member can reach.
@@ -14,9 +16,12 @@ pub(super) mod confirm;
 mod forwarded_polls;
 pub(super) mod gossip;
 mod helpers;
+mod in_transit;
 mod relaying;
 mod relays;
 mod retries;
+mod review;
+mod streams;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,9 +29,13 @@ use bytes::Bytes;
 
 use self::helpers::{HelpRequests, is_handing_back};
 use self::{batching::Batcher, forwarded_polls::ForwardedPolls, relaying::SeenBatches, retries::Retries};
+use self::{
+    in_transit::InTransit,
+    streams::{LONG, RelayStreams},
+};
 use crate::NodeId;
-use crate::proto::{Context, Protocol, Time, Timer};
-use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, version_1};
+use crate::proto::{Context, Io, Protocol, Time, Timer, membership::Swim};
+use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, limits, version_1};
 
 /// Payload bytes that fit in a datagram with the headers.
 const BATCH_LEN: usize = 900;
@@ -34,6 +43,10 @@ const BATCH_LEN: usize = 900;
 const BULK_LEN: usize = 32 * 1024;
 /// A larger backlog goes as bulk: a stream costs less than datagrams that are each handled and acknowledged.
 const BULK_FROM: usize = 2 * BATCH_LEN;
+/// A longer payload fits no datagram, even at the usual MTU of 1,500 bytes.
+const STREAMED_FROM: usize = 1_350;
+/// The most hand-offs that `is_crowded` looks at. So many of the shortest are a long backlog in each of three zones.
+const CROWD_MAX: usize = 512;
 /// From this many ranges of one batch on, upstream relays are timing out on acks that are merely late. Each of their
 /// retries starts another tree, so retrying those in turn would grow exponentially with the depth.
 const SPANS_RETRIED: usize = 3;
@@ -46,6 +59,8 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
+    /// It has only ordinary writes of this node, which orders and pings may overtake.
+    may_wait: bool,
     /// The number of its ranges that this node has served. Counted only in the overlay, whose trees are deep.
     repetitions: usize,
 }
@@ -57,7 +72,7 @@ impl Batch {
     }
 
     fn needs_stream(&self) -> bool {
-        self.payload.len() > BULK_FROM
+        self.payload.len() > STREAMED_FROM
     }
 }
 
@@ -72,6 +87,7 @@ struct Route {
 
 /// An unacknowledged request to serve a range.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Handoff {
     batch: Arc<Batch>,
     span: Span,
@@ -79,6 +95,12 @@ struct Handoff {
     tried: Vec<NodeId>,
     sent: Time,
     wait: Duration,
+    /// The time of its next review.
+    due: Time,
+    /// The position of its end in the relay's stream, if it went there.
+    stream_end: Option<u64>,
+    /// It has waited in a stream for longer than a round trip.
+    is_backlog: bool,
     /// A copy for a single suspect, which no other relay can take over.
     leaf: bool,
     /// A relay outside the range may serve it.
@@ -92,6 +114,10 @@ pub(super) struct Spreader {
     batcher: Batcher,
     last_handoff: u64,
     handoffs: BTreeMap<u64, Handoff>,
+    /// Invariant: the number of `handoffs` with `is_backlog`.
+    backlogged: usize,
+    streams: RelayStreams,
+    pub(super) in_transit: InTransit,
     retries: Retries,
     seen: SeenBatches,
     /// The hand-offs of the message that is being handled, which one ack answers.
@@ -128,6 +154,30 @@ impl Spreader {
     pub(super) fn is_idle(&self) -> bool {
         !self.batcher.has_updates() && self.handoffs.is_empty()
     }
+
+    /// The hand-offs that hold up new batches. A thin link's backlog must not delay the writes for other nodes.
+    fn pending(&self) -> usize {
+        self.handoffs.len() - self.backlogged
+    }
+
+    fn await_ack(&mut self, io: &mut Io, number: u64, handoff: Handoff) {
+        io.timers.set(Timer::Handoff(number), handoff.due);
+        self.backlogged += usize::from(handoff.is_backlog);
+        self.handoffs.insert(number, handoff);
+    }
+
+    fn take_handoff(&mut self, number: u64) -> Option<Handoff> {
+        let handoff = self.handoffs.remove(&number)?;
+        self.backlogged -= usize::from(handoff.is_backlog);
+        Some(handoff)
+    }
+
+    /// Whether so many datagrams are on their way to a range that further ones would delay pings and orders.
+    fn is_crowded(&self, span: &Span) -> bool {
+        let recent = self.handoffs.values().rev().take(CROWD_MAX);
+        let theirs = recent.filter(|handoff| handoff.stream_end.is_none() && handoff.span == *span);
+        theirs.map(|handoff| handoff.batch.payload.len()).sum::<usize>() >= LONG
+    }
 }
 
 impl Protocol {
@@ -135,39 +185,81 @@ impl Protocol {
         self.spreader.last_handoff += 1;
         self.spreader.retries.earn(batch);
         let number = self.spreader.last_handoff;
-        let wait = self.retry_wait().of(&self.cx.members, &to, batch.payload.len());
-        self.send_handoff(number, batch, &to, &span);
-        let batch = Arc::clone(batch);
-        let tried = Vec::new();
+        let wait = self.swim.timeouts.before_retry(&self.cx).until_review(
+            &self.cx.members,
+            &to,
+            batch.payload.len(),
+        );
+        let stream_end =
+            send_handoff(&mut self.spreader, &self.swim, &mut self.cx, number, batch, &to, &span);
         let sent = self.cx.now.time;
-        let handoff = Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, excused: false };
-        self.cx.io.timers.set(Timer::Handoff(number), self.cx.now.time + wait);
-        self.spreader.handoffs.insert(number, handoff);
-    }
-
-    fn send_handoff(&mut self, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
-        let mut packet = Packet::new();
-        let head = codec::encode(&SpreadHead {
-            handoff: number,
-            origin: batch.origin.clone(),
-            epoch: batch.epoch,
-            number: batch.number,
-            span: span.clone(),
-        });
-        let is_old = self.cx.members.get(to).is_some_and(|member| !member.speaks_v2());
-        let payload =
-            if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
-        if self.swim.indirect.has_paths()
-            && is_handing_back(&self.cx.members, to, span)
-            && self.swim.indirect.has_paths_into_own_zone(&self.cx.members)
+        if stream_end.is_some()
+            && self.spreader.streams.backlog(&to) > review::LARGE
+            && self.cx.members.is_far(&to)
         {
-            packet.push_raw(kind::NEEDS_HELP, &[]);
+            self.spreader.announce_transit(&span, sent); // a push-pull may be about to send it all again
         }
-        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
-        self.cx.io.counters.handoffs += 1;
-        if self.cx.members.get(to).is_some_and(|member| !member.linked) {
-            self.cx.dial(to);
-        }
-        self.cx.send(to, packet);
+        let handoff = Handoff {
+            batch: Arc::clone(batch),
+            span,
+            to,
+            tried: Vec::new(),
+            sent,
+            wait,
+            due: sent + wait,
+            stream_end,
+            is_backlog: false,
+            leaf,
+            may_detour,
+            excused: false,
+        };
+        self.spreader.await_ack(&mut self.cx.io, number, handoff);
     }
+}
+
+/// Returns the position of the batch's end in the relay's stream, if it went there.
+fn send_handoff(
+    spreader: &mut Spreader,
+    swim: &Swim,
+    cx: &mut Context,
+    number: u64,
+    batch: &Batch,
+    to: &NodeId,
+    span: &Span,
+) -> Option<u64> {
+    let mut packet = Packet::new();
+    let head = codec::encode(&SpreadHead {
+        handoff: number,
+        origin: batch.origin.clone(),
+        epoch: batch.epoch,
+        number: batch.number,
+        span: span.clone(),
+    });
+    let is_old = cx.members.get(to).is_some_and(|member| !member.speaks_v2());
+    let payload = if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
+    if swim.indirect.has_paths()
+        && is_handing_back(&cx.members, to, span)
+        && swim.indirect.has_paths_into_own_zone(&cx.members)
+    {
+        packet.push_raw(kind::NEEDS_HELP, &[]);
+    }
+    packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
+    cx.io.counters.handoffs += 1;
+    if cx.members.get(to).is_some_and(|member| !member.linked) {
+        cx.dial(to);
+    }
+    let yields = batch.may_wait && span.zone != *cx.members.my_zone() && spreader.is_crowded(span);
+    if !batch.needs_stream() && !yields {
+        cx.send(to, packet);
+        return None;
+    }
+    if spreader.streams.backlog(to) >= limits::BACKLOG_LEN_MAX {
+        return None; // it times out like a lost datagram
+    }
+    if cx.members.can_relay(to) {
+        cx.send_on_stream(to, packet);
+    } else {
+        cx.send(to, packet); // a suspect is not worth the memory of a backlog
+    }
+    Some(spreader.streams.push(to, batch.payload.len(), cx.now.time))
 }

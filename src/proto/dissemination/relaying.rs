@@ -122,6 +122,7 @@ impl Protocol {
                 payload,
                 urgent: false,
                 has_local_writes: false,
+                may_wait: false,
                 repetitions,
             });
             // Relay first, so that the next hop need not wait for the merge.

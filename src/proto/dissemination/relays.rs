@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::helpers::{HelpRequests, is_within, route_through_helpers};
+use super::helpers::{HelpRequests, route_through_helpers};
+use super::streams::{LONG, RelayStreams};
 use super::{Batch, Route};
 use crate::proto::membership::table::{members, settling::is_settling};
 use crate::proto::{Context, Member, Members, Protocol, RingPlace};
@@ -20,6 +21,7 @@ const DIRECT_MAX: usize = 2 * FAN;
 /// The routes of one batch from this node, as they are chosen.
 struct Routing<'a> {
     batch: &'a Batch,
+    streams: &'a RelayStreams,
     is_meshed: bool,
     help_requests: HelpRequests,
     routes: Vec<Route>,
@@ -31,7 +33,11 @@ impl Protocol {
         let ring = self.cx.members.take_ring();
         let is_meshed = self.cx.is_meshed();
         let help_requests = self.spreader.help_requests;
-        let mut routing = Routing { batch, is_meshed, help_requests, routes: Vec::new() };
+        if span.is_none() {
+            self.spreader.remember_own(&self.cx, batch);
+        }
+        let streams = &self.spreader.streams;
+        let mut routing = Routing { batch, streams, is_meshed, help_requests, routes: Vec::new() };
         if let Some(span) = span {
             if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.cx.members.my_zone() {
                 // This node is the origin's helper, and one copy crosses from here too.
@@ -41,7 +47,6 @@ impl Protocol {
                 routing.split(&mut self.cx, &ring, span, from);
             }
         } else {
-            self.spreader.remember_own(&self.cx, batch);
             let my_zone = self.cx.members.me().body.zone.clone();
             for zone in ring.chunk_by(|a, b| a.zone == b.zone) {
                 if self.swim.lost.contains(&zone[0].zone) {
@@ -64,10 +69,10 @@ impl Protocol {
             let detours = route_through_helpers(&self.cx.members, batch, &mut routes, helpers_into);
             self.cx.io.counters.detours += detours;
         }
-        let may_detour = span.is_none_or(|span| is_within(self.cx.members.me(), span));
+        let may_detour = span.is_none_or(|span| self.cx.members.me().is_within(span));
         let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
         for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
-            self.avoid_dial(&ring, span, &except, to, may_detour);
+            avoid_dial(&mut self.cx, &ring, span, &except, to, may_detour);
         }
         // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
         // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
@@ -78,31 +83,6 @@ impl Protocol {
         }
         for route in routes {
             self.hand_off(batch, route, may_detour);
-        }
-    }
-
-    /// Replaces an unconnected relay with a connected member outside the range, since a lost handshake costs a second.
-    pub(super) fn avoid_dial(
-        &mut self,
-        ring: &[RingPlace],
-        span: &Span,
-        except: &[NodeId],
-        to: &mut NodeId,
-        may_detour: bool,
-    ) {
-        if self.cx.members.can_relay(to) {
-            return;
-        }
-        if !self.cx.is_meshed() {
-            approach(&mut self.cx, ring, span, except, to);
-            return;
-        }
-        // Only a node inside its own range may detour, which prevents loops.
-        if may_detour
-            && let Some(member) = self.cx.io.rng.choice(relays_outside(&self.cx.members, ring, span, except))
-        {
-            self.cx.io.counters.detours += 1;
-            *to = member.body.node_id.clone();
         }
     }
 }
@@ -169,7 +149,7 @@ impl Routing<'_> {
 
     /// Assigns a range to a relay, or to two if the batch is urgent. Suspects get copies but never relay.
     fn assign(&mut self, cx: &mut Context, nodes: &[&RingPlace], span: Span) {
-        match choose_relay(cx, nodes, &[]) {
+        match self.first_relay(cx, nodes, &span) {
             Some(relay) if self.is_reached_better_without(cx, &relay, nodes.len()) => {
                 self.serve_directly(&cx.members, nodes, &span);
             }
@@ -189,6 +169,21 @@ impl Routing<'_> {
                 }
             }
         }
+    }
+
+    /// Long batches for another zone share one stream, since each connection adds its own window to the link's queue.
+    /// Other batches go around that stream.
+    fn first_relay(&self, cx: &mut Context, nodes: &[&RingPlace], span: &Span) -> Option<NodeId> {
+        let Some(busiest) = self.streams.busiest(&cx.members, span) else {
+            return choose_relay(cx, nodes, &[]);
+        };
+        if self.batch.payload.len() < LONG
+            && let Some(other) = choose_relay(cx, nodes, std::slice::from_ref(busiest))
+            && cx.members.can_relay(&other)
+        {
+            return Some(other);
+        }
+        Some(busiest.clone())
     }
 
     /// Whether to serve a range directly: its relay would hand parts back, or has just started and would have to dial.
@@ -276,4 +271,27 @@ fn relays_outside<'a>(
     let outside = ring[..part.start].iter().chain(&ring[part.end..]);
     let untried = outside.filter(|at| at.zone == span.zone && !except.contains(&at.node_id));
     untried.filter_map(|at| members.get(&at.node_id)).filter(|member| member.can_relay()).collect()
+}
+
+/// Replaces an unconnected relay with a connected member outside the range, since a lost handshake costs a second.
+pub(super) fn avoid_dial(
+    cx: &mut Context,
+    ring: &[RingPlace],
+    span: &Span,
+    except: &[NodeId],
+    to: &mut NodeId,
+    may_detour: bool,
+) {
+    if cx.members.can_relay(to) {
+        return;
+    }
+    if !cx.is_meshed() {
+        approach(cx, ring, span, except, to);
+        return;
+    }
+    // Only a node inside its own range may detour, which prevents loops.
+    if may_detour && let Some(member) = cx.io.rng.choice(relays_outside(&cx.members, ring, span, except)) {
+        cx.io.counters.detours += 1;
+        *to = member.body.node_id.clone();
+    }
 }

@@ -2,15 +2,18 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Batch, Handoff, SPANS_RETRIED, Spreader, relays::choose_relay};
-use crate::proto::membership::{detection::closed_port::PortCue, table::members, timeouts::RetryWait};
+use super::{
+    Batch, Handoff, SPANS_RETRIED, Spreader,
+    relays::{avoid_dial, choose_relay},
+    send_handoff,
+    streams::LONG,
+};
+use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::members, timeouts::RetryWait};
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{Span, Took};
 use crate::{NodeId, NodeStatus};
 
-/// A longer payload has a large value, since a bulk batch is full at half of this.
-const LARGE: usize = 2 * super::BULK_LEN;
 /// Attempts per range before it is left to gossip; this bounds the copies to an unreachable range.
 const TRIES_MAX: usize = 5;
 /// Timed-out hand-offs remembered, so that a late ack still yields a round-trip sample.
@@ -58,8 +61,8 @@ impl Retries {
         true
     }
 
-    fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
-        self.late.insert((number, handoff.to.clone()), (handoff.sent, handoff.batch.needs_stream()));
+    pub(super) fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
+        self.late.insert((number, handoff.to.clone()), (handoff.sent, handoff.stream_end.is_some()));
         if self.late.len() > LATE_MAX {
             self.late.pop_first(); // the oldest has the lowest number
         }
@@ -84,6 +87,7 @@ impl Spreader {
     /// Drops the entries of a member that was removed from the table.
     pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
         self.retries.late.retain(|(_, relay), _| relay != member);
+        self.streams.forget(member);
     }
 
     /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.
@@ -97,13 +101,14 @@ impl Spreader {
     pub(in crate::proto) fn expect_acks_from(&mut self, cx: &mut Context, retry: RetryWait, peer: &NodeId) {
         for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer) {
             handoff.sent = cx.now.time;
-            let wait = retry.of(&cx.members, peer, handoff.batch.payload.len());
+            let wait = retry.until_review(&cx.members, peer, handoff.batch.payload.len());
             cx.io.timers.set_by(Timer::Handoff(*number), cx.now.time + wait);
         }
     }
 
     /// Times out the hand-offs to a disconnected peer at once.
-    pub(in crate::proto) fn hurry_handoffs_to(&self, cx: &mut Context, peer: &NodeId) {
+    pub(in crate::proto) fn hurry_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
+        self.streams.clear(peer);
         for (number, _) in self.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
             cx.io.timers.set(Timer::Handoff(*number), cx.now.time);
         }
@@ -116,12 +121,15 @@ impl Spreader {
             return None;
         }
         io.timers.clear(&Timer::Handoff(number));
-        self.handoffs.remove(&number)
+        if handoff.to == *from {
+            self.streams.note_ack(handoff, io.entered);
+        }
+        self.streams.release(handoff);
+        self.take_handoff(number)
     }
 
     /// Notes that a hand-off has timed out, and returns whether it gets a retry.
     fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> bool {
-        self.batcher.release(&handoff.batch);
         self.retries.note_timeout(number, handoff);
         handoff.tried.push(handoff.to.clone());
         if handoff.tried.len() >= TRIES_MAX || handoff.batch.repetitions >= SPANS_RETRIED {
@@ -136,13 +144,6 @@ impl Handoff {
         self.tried.iter().rposition(|other| other == relay)
     }
 
-    /// Whether this hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy
-    /// would only queue behind it.
-    fn is_still_in_stream(&self, members: &Members) -> bool {
-        let Some(relay) = members.get(&self.to) else { return false };
-        self.batch.needs_stream() && relay.linked && relay.heard.is_none_or(|heard| heard <= self.sent)
-    }
-
     /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
     fn tried_longest_ago(&self, members: &Members) -> Option<NodeId> {
         let is_alive =
@@ -152,10 +153,6 @@ impl Handoff {
 }
 
 impl Protocol {
-    pub(in crate::proto) fn retry_wait(&self) -> RetryWait {
-        self.swim.timeouts.before_retry(&self.cx)
-    }
-
     pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took) {
         if took.handoffs.len() > TOOK_MAX {
             self.cx.io.counters.malformed += 1;
@@ -169,6 +166,7 @@ impl Protocol {
             }
             if let Some(handoff) = self.spreader.end_handoff(&mut self.cx.io, from, *number)
                 && handoff.tried.is_empty()
+                && !handoff.is_backlog
             {
                 let took = now.since(handoff.sent);
                 self.swim.timeouts.note_ack(&mut self.cx, from, took);
@@ -178,7 +176,7 @@ impl Protocol {
     }
 
     /// Continues a flush or a leave after a hand-off has ended or timed out.
-    fn resume_spreading(&mut self) {
+    pub(super) fn resume_spreading(&mut self) {
         if self.store.has_unspread() || self.spreader.batcher.has_updates() {
             self.plan_flush();
         }
@@ -186,38 +184,42 @@ impl Protocol {
     }
 
     /// Passes a timed-out hand-off to another relay and probes the silent one.
-    pub(in crate::proto) fn redelegate(&mut self, number: u64) {
-        let now = self.cx.now;
-        let Some(mut handoff) = self.spreader.handoffs.remove(&number) else { return };
-        let late = now.time.since(handoff.sent + handoff.wait);
-        let busy = self.retry_wait().busy;
-        if (late > handoff.wait / 2 || busy > handoff.wait) && !handoff.excused {
-            // The ack may be waiting unread.
-            handoff.excused = true;
-            let extension = late.max(handoff.wait).max(busy);
-            self.cx.io.timers.set(Timer::Handoff(number), now.time + extension);
-            self.spreader.handoffs.insert(number, handoff);
-            return;
-        }
+    pub(super) fn redelegate(&mut self, number: u64, mut handoff: Handoff) {
         let silent = handoff.to.clone();
         self.cx.io.counters.handoffs_lost += 1;
         self.swim.indirect.demote_helper(&silent);
         self.check_port(&silent, PortCue::MissedHandoff);
-        if !self.spreader.time_out(number, &mut handoff) {
+        if self.spreader.time_out(number, &mut handoff) {
+            self.retry(number, handoff);
+        } else {
             self.cx.io.counters.handoffs_given_up += 1;
-            self.probe_silent(&silent);
-            self.resume_spreading();
-            return;
+            self.spreader.streams.release(&handoff);
         }
-        // A large value may take many seconds on a slow link, which further copies would divide. If the relay has
-        // failed instead, push-pull serves its range.
-        let is_in_transit = handoff.batch.payload.len() > LARGE && self.cx.members.is_linked(&silent);
-        if !handoff.leaf && !is_in_transit {
-            self.replace_relay(&mut handoff, &silent);
-        }
-        if !self.cx.members.is_live(&handoff.to) {
-            self.resume_spreading();
+        self.probe_silent(&silent);
+    }
+
+    /// Sends a copy of a hand-off to the next relay if that can help, and waits again.
+    pub(super) fn retry(&mut self, number: u64, mut handoff: Handoff) {
+        let next =
+            if handoff.leaf { handoff.to.clone() } else { next_relay(&self.swim, &mut self.cx, &handoff) };
+        if !self.cx.members.is_live(&next) {
+            self.spreader.streams.release(&handoff);
             return; // it died meanwhile, and nobody else is in the range
+        }
+        if is_copy_useful(&mut self.spreader, &self.cx, &handoff, &next) {
+            self.spreader.streams.release(&handoff);
+            handoff.to = next;
+            handoff.stream_end = send_handoff(
+                &mut self.spreader,
+                &self.swim,
+                &mut self.cx,
+                number,
+                &handoff.batch,
+                &handoff.to,
+                &handoff.span,
+            );
+        } else {
+            self.probe_silent(&next);
         }
         // Back off only from the third attempt. One loss does not mean a slow path, and an earlier back-off dominates
         // the tail latency of a lossy cluster.
@@ -225,43 +227,15 @@ impl Protocol {
         handoff.wait = if times > 1 {
             backoff::doubled(handoff.wait, Duration::MAX) // `TRIES_MAX` bounds it
         } else {
-            self.retry_wait().of(&self.cx.members, &handoff.to, handoff.batch.payload.len())
+            self.swim.timeouts.before_retry(&self.cx).until_review(
+                &self.cx.members,
+                &handoff.to,
+                handoff.batch.payload.len(),
+            )
         };
-        if times == 0 || !is_in_transit && !handoff.is_still_in_stream(&self.cx.members) {
-            self.send_handoff(number, &handoff.batch, &handoff.to, &handoff.span);
-        }
-        handoff.sent = now.time;
-        self.cx.io.timers.set(Timer::Handoff(number), now.time + handoff.wait);
-        self.spreader.handoffs.insert(number, handoff);
-        self.probe_silent(&silent);
-        self.resume_spreading(); // the bulk window has room, and no ack may come to notice it
-    }
-
-    fn replace_relay(&mut self, handoff: &mut Handoff, silent: &NodeId) {
-        let ring = self.cx.members.take_ring();
-        let span = &handoff.span;
-        let inside: Vec<_> = members::within(&ring, span).iter().collect();
-        let mut except = handoff.tried.clone();
-        except.push(handoff.batch.origin.clone());
-        let untried = choose_relay(&mut self.cx, &inside, &except);
-        if let Some(other) = untried.or_else(|| handoff.tried_longest_ago(&self.cx.members)) {
-            handoff.to = other;
-        }
-        let helpers_into =
-            |span: &Span| self.swim.indirect.helpers_into(&self.cx, members::within(&ring, span));
-        if let Some(helper) = handoff.next_helper(&self.cx.members, helpers_into) {
-            handoff.to = helper;
-        }
-        self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour);
-        // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
-        if !self.cx.is_meshed()
-            && handoff.tried.len() == 1
-            && !self.cx.members.is_linked(&handoff.to)
-            && self.cx.members.is_linked(silent)
-        {
-            handoff.to = silent.clone();
-        }
-        self.cx.members.put_ring(ring);
+        handoff.sent = self.cx.now.time;
+        handoff.due = handoff.sent + handoff.wait;
+        self.spreader.await_ack(&mut self.cx.io, number, handoff);
     }
 
     pub(super) fn probe_silent(&mut self, id: &NodeId) {
@@ -272,4 +246,43 @@ impl Protocol {
             self.probe_now(id);
         }
     }
+}
+
+/// Whether a copy may arrive before the batch that is still in a stream. One for the same relay would queue behind it.
+/// If a far relay's neighbours are silent too, their link is cut, and would carry every copy when it returns.
+fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next: &NodeId) -> bool {
+    let Some(stream) = spreader.streams.holding(handoff) else { return true };
+    let Some(member) = cx.members.get(next) else { return false };
+    let is_long = stream.backlog() >= LONG;
+    if handoff.tried.contains(next) {
+        return !member.linked || !is_long && member.heard > Some(handoff.sent); // it may have refused the batch
+    }
+    let answers = member.is_heard_within(cx.config.ping_interval, cx.now.time);
+    !is_long || answers || !cx.members.is_far(next)
+}
+
+fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
+    let silent = &handoff.to;
+    let ring = cx.members.take_ring();
+    let inside: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
+    let mut except = handoff.tried.clone();
+    except.push(handoff.batch.origin.clone());
+    let untried = choose_relay(cx, &inside, &except);
+    let other = untried.or_else(|| handoff.tried_longest_ago(&cx.members));
+    let mut next = other.unwrap_or_else(|| silent.clone());
+    let helpers_into = |span: &Span| swim.indirect.helpers_into(cx, members::within(&ring, span));
+    if let Some(helper) = handoff.next_helper(&cx.members, &next, helpers_into) {
+        next = helper;
+    }
+    avoid_dial(cx, &ring, &handoff.span, &except, &mut next, handoff.may_detour);
+    cx.members.put_ring(ring);
+    // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
+    if !cx.is_meshed()
+        && handoff.tried.len() == 1
+        && !cx.members.is_linked(&next)
+        && cx.members.is_linked(silent)
+    {
+        return silent.clone();
+    }
+    next
 }

@@ -1,5 +1,6 @@
 //! The context in which every part acts: the host's side, the member table, the settings and the time.
 
+use bytes::Bytes;
 use serde::Serialize;
 
 use super::Io;
@@ -19,10 +20,21 @@ pub(in crate::proto) struct Context {
 
 impl Context {
     pub(in crate::proto) fn send(&mut self, to: &NodeId, packet: Packet) {
+        let bytes = self.seal(to, packet);
+        self.io.outputs.push_back(Output::Send { to: to.clone(), bytes });
+    }
+
+    pub(in crate::proto) fn send_on_stream(&mut self, to: &NodeId, packet: Packet) {
+        let bytes = self.seal(to, packet);
+        self.io.outputs.push_back(Output::SendOnStream { to: to.clone(), bytes });
+    }
+
+    /// Finishes a packet for its receiver, and counts it as sent.
+    fn seal(&mut self, to: &NodeId, packet: Packet) -> Bytes {
         let packet = self.with_version(to, packet);
         self.io.counters.messages_sent += 1;
         self.io.counters.bytes_sent += packet.len() as u64;
-        self.io.outputs.push_back(Output::Send { to: to.clone(), bytes: packet.into_bytes() });
+        packet.into_bytes()
     }
 
     pub(in crate::proto) fn send_part(&mut self, to: &NodeId, kind: u8, body: &impl Serialize) {

@@ -8,6 +8,10 @@ pub(super) mod samples;
 use std::{collections::VecDeque, time::Duration};
 
 use crate::proto::{Output, ProtoCounters, Time, timers::Timers};
+use crate::{NodeId, wire::path::PathReport};
+
+/// The transport's report on the connection to each peer. It is an input of the timers, which read the few that they need.
+pub(crate) type PathReports<'a> = &'a dyn Fn(&NodeId) -> Option<PathReport>;
 
 #[derive(Clone, Debug)]
 pub(super) struct Io {

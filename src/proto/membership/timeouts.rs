@@ -13,6 +13,8 @@ use crate::proto::{Context, Member, Members, ProtocolConfig, Time};
 const ACK_MIN: Duration = Duration::from_millis(25);
 /// The shortest wait before a retry. A needless retry costs only a copy, so it may come sooner than an indirect ping.
 const RETRY_MIN: Duration = Duration::from_millis(2);
+/// The longest wait before a retry, whatever a paused or malicious relay has made of its round trip.
+const RETRY_MAX: Duration = Duration::from_secs(4);
 /// The wait before a retry on a path that was not measured yet, which may need a handshake.
 const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
 /// A retry waits a millisecond longer for this much payload, which allows for a link of about 130 Mbit/s.
@@ -100,26 +102,36 @@ impl Timeouts {
     /// for retries to multiply.
     pub(in crate::proto) fn before_retry(&self, cx: &Context) -> RetryWait {
         let busy = if cx.is_meshed() { Duration::ZERO } else { self.overload.delay(cx.io.entered) };
-        RetryWait { path_max: cx.config.gossip_interval / 2, busy }
+        RetryWait { review_by: cx.config.gossip_interval / 2, busy }
     }
 }
 
 /// The terms of the wait before a retry that are the same for all paths.
 #[derive(Clone, Copy)]
 pub(in crate::proto) struct RetryWait {
-    /// Caps the term for the path.
-    path_max: Duration,
+    /// The latest time for the first review of a hand-off.
+    review_by: Duration,
     /// The allowance for an overload.
     pub(in crate::proto) busy: Duration,
 }
 
 impl RetryWait {
-    /// `2·srtt + 4·rttvar` of the path, at most half a gossip tick, plus the allowances for `len` bytes and for overload.
+    /// `2·srtt + 4·rttvar` of the path, plus the allowances for `len` bytes and for overload.
     pub(in crate::proto) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
         let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
-        let wait = path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4);
+        self.after(path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4), len)
+    }
+
+    /// Adds the allowances to the time that a path needs.
+    pub(in crate::proto) fn after(self, path: Duration, len: usize) -> Duration {
         let bulk = Duration::from_millis((len / RETRY_BYTES_PER_MS) as u64);
-        wait.min(self.path_max).max(RETRY_MIN) + bulk + self.busy
+        path.clamp(RETRY_MIN, RETRY_MAX) + bulk + self.busy
+    }
+
+    /// The time until a hand-off is first reviewed. On a far path that is long before its ack is due, since the batch must
+    /// not keep its place in the bulk window from nearer relays.
+    pub(in crate::proto) fn until_review(self, members: &Members, to: &NodeId, len: usize) -> Duration {
+        self.of(members, to, len).min(self.after(self.review_by, len))
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::regular_interval;
-use crate::proto::membership::links::rejoin::REDIALLED_FOR;
+use crate::proto::membership::links::{rejoin::REDIALLED_FOR, seeds::Seeds};
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus};
@@ -100,14 +100,12 @@ impl Bootstrap {
     }
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.
-    fn is_founder(
-        &self,
-        cx: &Context,
-        will_meet: impl Fn(&NodeId) -> bool,
-        is_any_seed_unanswered: bool,
-    ) -> bool {
+    fn is_founder(&self, cx: &Context, will_meet: impl Fn(&NodeId) -> bool, seeds: &Seeds) -> bool {
         let Some(begun) = self.begun else { return false };
-        if cx.now.time.since(begun) < FOUNDING_WAIT || self.refused_among(&cx.members) > 0 {
+        if cx.now.time.since(begun) < FOUNDING_WAIT
+            || seeds.is_any_searching()
+            || self.refused_among(&cx.members) > 0
+        {
             return false;
         }
         let mut others = 0;
@@ -120,6 +118,8 @@ impl Bootstrap {
                     return false; // a synced peer exists
                 }
                 founders += 1;
+            } else if may_have_founded(member, &cx.members) {
+                return false; // the nodes of a new site hear one another long before a far member
             }
             others += usize::from(will_meet(id));
             let age = cx.now.time.since(member.since);
@@ -127,7 +127,7 @@ impl Bootstrap {
             newest = newest.min(age);
         }
         let is_calm = newest >= NEWCOMER || oldest >= NEWCOMERS_MAX;
-        let is_any_absent = is_any_seed_unanswered
+        let is_any_absent = seeds.is_any_unanswered()
             || cx.members.others().any(|(id, member)| self.is_missed(id, member, cx.now));
         founders >= FOUNDERS.min(others) && is_calm && (!is_any_absent || oldest >= ABSENT)
     }
@@ -138,6 +138,12 @@ impl Bootstrap {
         let has_exchanged = member.unsynced && self.has_exchanged(id);
         !member.is_live() && may_return && !has_exchanged
     }
+}
+
+/// Whether a connected member started so long before this node that it may be synced.
+fn may_have_founded(member: &Member, members: &Members) -> bool {
+    let lead = Duration::from_millis(members.me().body.epoch.saturating_sub(member.body.epoch));
+    member.can_relay() && !member.unsynced && lead >= FOUNDING_WAIT
 }
 
 impl Protocol {
@@ -175,7 +181,7 @@ impl Protocol {
                 return;
             }
             peers
-        } else if self.bootstrap.is_founder(&self.cx, will_meet, self.swim.seeds.is_any_unanswered()) {
+        } else if self.bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
             self.bootstrap.exchanged.len()
         } else {
             return;

@@ -234,6 +234,9 @@ impl Protocol {
             self.swim.dials.first_peer(&self.cx.members).cloned()
         };
         let Some(peer) = peer else { return };
+        if synced && self.spreader.in_transit.separates(&self.cx, &peer) {
+            return;
+        }
         if self.cx.members.is_linked(&peer) {
             self.begin_exchange(&peer);
         } else if !synced {
@@ -243,7 +246,7 @@ impl Protocol {
 
     /// Starts a push-pull if the digests differ although both sides have settled.
     pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, theirs: &Digests) {
-        if !theirs.settled {
+        if !theirs.settled || self.spreader.in_transit.separates(&self.cx, peer) {
             return;
         }
         self.retire_if_due();

@@ -41,14 +41,12 @@ impl Protocol {
                 }
             }
             StreamEvent::Sending => {
-                self.sync_state.note_slow_transfer(self.cx.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange.progress.note_sending(now.time);
                     restart_stall_timer(&mut self.cx, stream);
                 }
             }
             StreamEvent::Receiving(len) => {
-                self.sync_state.note_slow_transfer(self.cx.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.peer == *peer) {
                     exchange.progress.note_part(len, now.time);
                     restart_stall_timer(&mut self.cx, stream);
@@ -208,11 +206,12 @@ impl Protocol {
         exchange.add_wants(&mut self.unknown, wants)?;
         // If this side's opening was caught in an outage, the delta would repeat the hand-offs queued since. The next
         // opening announces them.
-        if !exchange.announced_backlog
-            && !exchange.unsynced
-            && let Some(since) = self.spreader.backlog_since(&exchange.peer)
-            && self.cx.now.time.since(since) > self.cx.config.ping_timeout
-        {
+        let backlog_age =
+            self.spreader.backlog_since(&exchange.peer).map(|since| self.cx.now.time.since(since));
+        let was_caught = !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
+        let is_overtaken = self.sync_state.is_synced()
+            && self.spreader.in_transit.has_just_separated(&self.cx, &exchange.peer);
+        if !exchange.unsynced && (was_caught || is_overtaken) {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if last {
             self.make_plan(stream);

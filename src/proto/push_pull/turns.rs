@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::{Exchange, PushPull};
-use crate::proto::{Context, Io, Protocol, Time, Timer, sync_state::QUIET};
+use crate::proto::{Context, Io, Protocol, Time, Timer};
 use crate::wire::StreamId;
 
 /// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer is asked too.
@@ -22,6 +22,8 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 const TRIAL: Duration = Duration::from_secs(3);
 /// The pause after a lost trial, as a multiple of the transfer's age. Trials thus take a falling share of the link.
 const PAUSE_FACTOR: u32 = 4;
+/// A transfer without a byte for this long counts as stopped.
+const QUIET: Duration = Duration::from_secs(5);
 /// Fewer bytes may be a mere opening with its wants, and are not a transfer.
 const TRANSFER_MIN: usize = 4 * 1024;
 /// An inbound exchange this old yields to a new one, so that two peers cannot monopolise a node.

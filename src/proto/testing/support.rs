@@ -52,7 +52,7 @@ impl Protocol {
 /// The messages among the outputs, by receiver.
 pub(crate) fn sent(outputs: &[Output]) -> Vec<(NodeId, Bytes)> {
     let send = |output: &Output| match output {
-        Output::Send { to, bytes } => Some((to.clone(), bytes.clone())),
+        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => Some((to.clone(), bytes.clone())),
         _ => None,
     };
     outputs.iter().filter_map(send).collect()
@@ -110,7 +110,7 @@ impl Wire<'_> {
         let (me, peer) = (self.cores[end].id().clone(), self.cores[1 - end].id().clone());
         for output in &outputs {
             let (stream, input) = match output {
-                Output::Send { to, bytes } => {
+                Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                     let mut kinds = codec::parts(bytes).into_iter().flatten().map(|(kind, _)| kind);
                     let kind = kinds.next();
                     if *to == peer && kind.is_some_and(|kind| !self.lost.contains(&kind)) {

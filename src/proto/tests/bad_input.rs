@@ -25,7 +25,9 @@ fn talk() -> (Protocol, Vec<Bytes>) {
         b.handle_timeout(at(ms));
         for output in drain(&mut b) {
             match output {
-                Output::Send { bytes, .. } | Output::Frame { bytes, .. } => messages.push(bytes),
+                Output::Send { bytes, .. }
+                | Output::SendOnStream { bytes, .. }
+                | Output::Frame { bytes, .. } => messages.push(bytes),
                 _ => {}
             }
         }

@@ -4,6 +4,7 @@ mod ages;
 mod backlog;
 mod bad_input;
 mod distrust;
+mod full_links;
 mod helpers;
 mod last_check;
 mod membership;

@@ -169,7 +169,9 @@ impl World {
 
     fn perform(&mut self, from: usize, output: Output) {
         match output {
-            Output::Send { to, bytes } => self.send(from, place(&to), &bytes),
+            Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
+                self.send(from, place(&to), &bytes);
+            }
             Output::Dial { to, .. } if !self.exploring && !self.gone.contains(&place(&to)) => {
                 self.connect(from, place(&to));
             }

@@ -31,9 +31,6 @@ const LANS: [&str; 2] = ["10.9.1", "10.9.2"];
 const ADDRESSES: [&str; 3] = ["10.9.1.1:7946", "10.9.1.2:7946", "10.9.2.1:7946"];
 const BLOBS: &str = "blobs";
 const LIMIT: Duration = Duration::from_secs(300);
-/// The manual's setting for such a link. Its full queue drops packets, and QUIC then holds back pings and their acks
-/// until it has repeated those. That silence can outlast the default suspicion of 3 s.
-const SETTINGS: &str = "suspicion-mult = 10";
 
 #[derive(Clone, Copy, Debug)]
 enum Link {
@@ -115,7 +112,7 @@ impl Site {
         }
         let mut nodes = Vec::new();
         for (name, host) in ["n1", "n2"].iter().zip(&near) {
-            nodes.push(desk.plan(name, &ADDRESSES[..2], SETTINGS).start(host).await);
+            nodes.push(desk.plan(name, &ADDRESSES[..2], "").start(host).await);
         }
         for node in &mut nodes {
             until_says(node, "synced", true).await;
@@ -134,7 +131,7 @@ impl Site {
     }
 
     async fn start_far(&mut self) {
-        self.nodes.push(self.desk.plan("far", &ADDRESSES[..2], SETTINGS).start(&self.far).await);
+        self.nodes.push(self.desk.plan("far", &ADDRESSES[..2], "").start(&self.far).await);
     }
 
     /// Fails if a node was declared dead. Returns the number of suspicions.

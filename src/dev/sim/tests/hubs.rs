@@ -17,8 +17,8 @@ use crate::{
 
 /// Two crossings with their jitter, and a hop within each site.
 const TWO_CROSSINGS: Duration = ms(90);
-/// The wait for the ack of a hand-off that crosses.
-const RETRY: Duration = ms(100);
+/// The wait for the ack of a hand-off that crosses: two round trips, and their variance.
+const RETRY: Duration = ms(190);
 /// The time in which a new node finds its paths.
 const DISCOVERY: Duration = secs(15);
 

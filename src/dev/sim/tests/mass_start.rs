@@ -36,6 +36,19 @@ mod slow {
     }
 
     #[test]
+    fn an_update_right_after_a_mass_start_waits_for_no_timer() {
+        seeds(0..1, |world| {
+            let nodes = started(world);
+            for (round, origin) in nodes.iter().take(10).enumerate() {
+                let value = round.to_string();
+                world.broadcast(origin, &StateType::DRAIN, "b1", &value);
+                world.run_until(ms(50), |world| world.all_read(&StateType::DRAIN, "b1", Some(&value)));
+                world.run(ms(97));
+            }
+        });
+    }
+
+    #[test]
     fn retries_stop_when_all_acks_are_merely_late() {
         seeds(0..1, |world| {
             world.zones = None;

@@ -118,15 +118,15 @@ fn small_records_arrive_before_large_ones_of_any_type() {
 }
 
 #[test]
-fn a_synced_node_behind_a_slow_link_receives_a_large_value_at_most_twice() {
+fn a_synced_node_behind_a_slow_link_receives_a_large_value_once() {
     seeds(0..3, |world| {
         let nodes = settled(world, 5);
         world.set_bandwidth(&nodes[4], Some(RATE));
         write(world, &nodes[0], LARGE, LARGE);
-        world.run_until(time_of(2 * LARGE, RATE, 75), |world| stored(world, &nodes[4]) == 1);
+        world.run_until(time_of(LARGE, RATE, 75), |world| stored(world, &nodes[4]) == 1);
         world.run(secs(60));
         let [received, _] = world.carried(&nodes[4]);
-        assert!(received < 3 * LARGE as u64, "{received} bytes");
+        assert!(received < 3 * LARGE as u64 / 2, "{received} bytes");
     });
 }
 
@@ -136,11 +136,11 @@ fn a_node_behind_a_slow_link_sends_a_large_value() {
         let nodes = settled(world, 3);
         world.set_bandwidth(&nodes[2], Some(RATE));
         write(world, &nodes[2], LARGE, LARGE);
-        // Each peer gets it from a hand-off, and may fetch it by push-pull meanwhile.
-        world.run_to_agreement(time_of(4 * LARGE, RATE, 75));
+        // Each peer gets it from a hand-off.
+        world.run_to_agreement(time_of(2 * LARGE, RATE, 75));
         world.run(secs(60));
         let [_, sent] = world.carried(&nodes[2]);
-        assert!(sent < 5 * LARGE as u64, "{sent} bytes");
+        assert!(sent < 3 * LARGE as u64, "{sent} bytes");
     });
 }
 

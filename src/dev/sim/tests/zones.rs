@@ -34,6 +34,22 @@ fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet
 }
 
 #[test]
+fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
+    seeds(0..4, |world| {
+        let far = LinkSettings { delay: ms(150), jitter_percent: 5, loss: 0.0, ..world.link };
+        world.zones = Some(Zones { count: 2, far, are_named: true, bytes: 0, copies: 0 });
+        let nodes = world.start(4);
+        world.run(secs(30));
+        let before = world.zones.unwrap().copies;
+        for len in [10, 2_000] {
+            world.broadcast(&nodes[0], &StateType::shared("routes"), "web", &"x".repeat(len));
+            world.run(secs(2));
+        }
+        assert_eq!(world.zones.unwrap().copies - before, 2);
+    });
+}
+
+#[test]
 fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
     seeds(0..4, |world| {
         let [zone, ..] = three_zones(world, 6, 0.01);

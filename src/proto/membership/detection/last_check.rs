@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::grace::LatePing;
 use super::lost_zones::LostZones;
 use super::probe::{PingPurpose, Prober};
 use super::suspicion::{self, Suspicion};
 use crate::NodeId;
-use crate::proto::{Io, Member, Members, Protocol, Time, Timer};
+use crate::proto::{Context, Io, Member, Members, PathReports, Protocol, Time, Timer};
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);
@@ -82,6 +83,16 @@ impl LastChecks {
 
     pub(in crate::proto) fn suspects(&self) -> impl ExactSizeIterator<Item = &NodeId> {
         self.0.keys()
+    }
+
+    /// Returns the new end of a check, if packets that arrived during the suspicion excuse the suspect.
+    fn grant_grace(&self, cx: &mut Context, suspect: &NodeId, paths: PathReports<'_>) -> Option<Time> {
+        let late = LatePing {
+            sent: self.0.get(suspect)?.begun,
+            counts_from: cx.members.get(suspect)?.since,
+            excuses_for: suspicion::shortest(&cx.config, cx.members.live()),
+        };
+        late.grant_grace(cx, suspect, paths(suspect))
     }
 
     fn take(&mut self, io: &mut Io, prober: &mut Prober, suspect: &NodeId) -> Option<Check> {
@@ -156,7 +167,7 @@ impl Protocol {
             self.ping(suspect, PingPurpose::Check, None);
         }
         self.swim.indirect.ask_for_refutation(&mut self.cx, suspect);
-        let others = self.pick_control_group(suspect);
+        let others = pick_control_group(&mut self.cx, suspect);
         let neighbours = self.cx.pick_neighbours(suspect, CHECK_OTHERS);
         for other in others.iter().cycle().take(others.len() * pings) {
             self.ping(other, PingPurpose::CheckOther(suspect.clone()), None);
@@ -176,22 +187,13 @@ impl Protocol {
         self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
     }
 
-    /// Picks the control group, from the local zone if that yields at least two.
-    fn pick_control_group(&mut self, suspect: &NodeId) -> Vec<NodeId> {
-        let home = self.cx.members.local_part();
-        let except = BTreeSet::from([suspect.clone()]);
-        let near =
-            self.cx.members.some_alive_within(&mut self.cx.io.rng, home.clone(), CHECK_OTHERS, &except);
-        let is_all = home.len() == self.cx.members.ring().len();
-        if near.len() > 1 || is_all {
-            near
-        } else {
-            self.cx.members.some_alive(&mut self.cx.io.rng, CHECK_OTHERS, &except)
-        }
-    }
-
     /// Ends a check that the suspect did not answer.
-    pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId) {
+    pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, paths: PathReports<'_>) {
+        if let Some(until) = self.swim.checks.grant_grace(&mut self.cx, suspect, paths) {
+            self.ping(suspect, PingPurpose::Check, None);
+            self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), until);
+            return;
+        }
         let now = self.cx.now;
         let Some(check) = self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect) else {
             return;
@@ -216,4 +218,13 @@ impl Protocol {
             self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.cx.config.ping_interval);
         }
     }
+}
+
+/// Picks the control group, from the local zone if that yields at least two.
+fn pick_control_group(cx: &mut Context, suspect: &NodeId) -> Vec<NodeId> {
+    let home = cx.members.local_part();
+    let except = BTreeSet::from([suspect.clone()]);
+    let near = cx.members.some_alive_within(&mut cx.io.rng, home.clone(), CHECK_OTHERS, &except);
+    let is_all = home.len() == cx.members.ring().len();
+    if near.len() > 1 || is_all { near } else { cx.members.some_alive(&mut cx.io.rng, CHECK_OTHERS, &except) }
 }

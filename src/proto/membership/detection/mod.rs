@@ -2,11 +2,12 @@
 //!
 //! `round_trip`, `awareness`, `overload` and `false_alarms` hold the evidence for
 //! `membership::timeouts`. `zones` picks peers by zone. `lost_zones` and `isolation` distinguish partitions from deaths.
-//! `closed_port` detects killed processes early, where `port_trust` allows it.
+//! `closed_port` detects killed processes early, where `port_trust` allows it. `grace` spares members whose packets arrive.
 
 pub(super) mod awareness;
 pub(in crate::proto) mod closed_port;
 pub(super) mod false_alarms;
+mod grace;
 pub(super) mod isolation;
 pub(super) mod last_check;
 pub(super) mod lost_zones;

@@ -6,6 +6,7 @@ use std::ops::Range;
 use crate::NodeId;
 use crate::proto::membership::{links::connections::MIX, table::members};
 use crate::proto::{Context, Member, Members, RingPlace};
+use crate::wire::path::FAR;
 use crate::wire::{Accusation, Solicit, Span};
 
 /// A remote zone is also probed once in this many periods. It trades traffic between zones for the time to notice a cut.
@@ -17,6 +18,13 @@ const REMOTE_PERCENT: u8 = 25;
 pub(super) type Zone = Option<String>;
 
 impl Members {
+    /// Whether a member is at another site, by its zone or its shortest round trip. The link to it may be thin.
+    pub(in crate::proto) fn is_far(&self, id: &NodeId) -> bool {
+        self.get(id).is_some_and(|member| {
+            member.body.zone != *self.my_zone() || member.rtt().is_some_and(|rtt| rtt.least >= FAR)
+        })
+    }
+
     pub(in crate::proto) fn my_zone(&self) -> &Zone {
         &self.me().body.zone
     }

@@ -30,7 +30,7 @@ pub(crate) enum Answer {
     /// The seed resolves only to this node or to known members.
     NobodyElse,
     Refused,
-    /// No answer, or no address at present.
+    /// An address does not answer, or there is none at present.
     Silence,
 }
 
@@ -42,6 +42,8 @@ struct Seed {
     since: Time,
     /// Refusals in a row.
     refusals: u32,
+    /// The host is dialling addresses that it has never tried.
+    is_searching: bool,
 }
 
 impl Seed {
@@ -51,6 +53,7 @@ impl Seed {
             self.since = now;
         }
         self.answer = Some(answer);
+        self.is_searching = false;
     }
 
     /// The seed's member, if it is connected, or needs no connection because its neighbours in the overlay watch it.
@@ -90,6 +93,11 @@ impl Seeds {
         self.0.values().any(|seed| matches!(seed.answer, None | Some(Answer::Refused | Answer::Silence)))
     }
 
+    /// Whether an address of a seed has yet to be tried to the end.
+    pub(in crate::proto) fn is_any_searching(&self) -> bool {
+        self.0.values().any(|seed| seed.is_searching)
+    }
+
     /// Ends the back-off of the seeds that refused this node.
     pub(in crate::proto) fn retry_refused(&mut self, cx: &mut Context) {
         for (number, seed) in self.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
@@ -113,9 +121,16 @@ impl Protocol {
     /// Adds a seed, which is contacted periodically until it is dropped.
     pub(crate) fn add_seed(&mut self, number: u64, now: Now) {
         self.enter(now);
-        let seed = Seed { asked: now.time, answer: None, since: now.time, refusals: 0 };
+        let seed = Seed { asked: now.time, answer: None, since: now.time, refusals: 0, is_searching: false };
         self.swim.seeds.0.insert(number, seed);
         self.cx.io.outputs.push_back(Output::AskSeed { number });
+    }
+
+    /// Notes that a seed has untried addresses. This node founds no cluster before the seed's next answer.
+    pub(crate) fn search_seed(&mut self, number: u64) {
+        if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
+            seed.is_searching = true;
+        }
     }
 
     pub(crate) fn drop_seed(&mut self, number: u64) {

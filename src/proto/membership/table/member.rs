@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, time::Duration};
 use super::stored_claim::StoredClaim;
 use crate::proto::membership::detection::{round_trip::Rtt, suspicion::Suspicion};
 use crate::proto::{Time, crypto::ChainTerm, time::wall_time};
-use crate::wire::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit};
+use crate::wire::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit, Span};
 use crate::{LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType};
 
 /// A member, this node included.
@@ -63,6 +63,8 @@ pub(crate) struct MemberNotes {
     pub(crate) signed_types: Signed,
     /// Since when peers have suspected a member that this node has never heard.
     pub(crate) suspected_since: Option<Time>,
+    /// When the arrival of its packets first excused a missing ack. A later message outdates it.
+    pub(crate) grace_begun: Option<Time>,
     /// The address at which the member sees this node, if it reported a mismatch.
     pub(crate) seen_at: Option<SocketAddr>,
     /// When the member was last sent an accusation against it, or its own leave claim.
@@ -83,6 +85,7 @@ static NO_NOTES: MemberNotes = MemberNotes {
     disabled: BTreeSet::new(),
     signed_types: Signed::None,
     suspected_since: None,
+    grace_begun: None,
     seen_at: None,
     warned: None,
     doubled: None,
@@ -177,6 +180,10 @@ impl Member {
 
     pub(crate) fn can_relay(&self) -> bool {
         self.status == NodeStatus::Alive && self.is_direct()
+    }
+
+    pub(crate) fn is_within(&self, span: &Span) -> bool {
+        span.zone == self.body.zone && (span.lo..=span.hi).contains(&self.place)
     }
 
     /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no connection.

@@ -9,8 +9,8 @@ pub(in crate::proto::membership) mod turns;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::zones::RemoteTurn;
-use crate::proto::{Context, Io, Output, Protocol, Time, Timer};
+use super::{grace::LatePing, zones::RemoteTurn};
+use crate::proto::{Context, Io, Output, PathReports, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
 use crate::{NodeId, ProbeOutcome};
 
@@ -34,6 +34,8 @@ struct Probe {
     helpers: BTreeMap<NodeId, bool>,
     /// Further members that were asked, in search of one that reaches the target.
     further: Vec<NodeId>,
+    /// The transport has shown that the direct path works, although the ack is late.
+    is_merely_slow: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -182,6 +184,7 @@ impl Protocol {
             since: now.time,
             helpers: BTreeMap::new(),
             further: Vec::new(),
+            is_merely_slow: false,
         };
         self.swim.prober.probes.insert(seq, probe);
         self.cx.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
@@ -190,8 +193,8 @@ impl Protocol {
     }
 
     /// Ends a probe that got no ack, directly or indirectly.
-    pub(in crate::proto) fn end_probe(&mut self, seq: u64) {
-        if self.extend_probe(seq) {
+    pub(in crate::proto) fn end_probe(&mut self, seq: u64, paths: PathReports<'_>) {
+        if self.extend_probe(seq, paths) {
             return;
         }
         let Some(probe) = self.swim.prober.take(&mut self.cx.io, seq) else { return };
@@ -231,14 +234,15 @@ impl Protocol {
         self.accuse(target, &cause);
     }
 
-    /// Repeats the ping of a probe that is too young to accuse. Returns whether it did.
-    fn extend_probe(&mut self, seq: u64) -> bool {
+    /// Repeats the ping of a probe that is too young to accuse, or whose target has a grace. Returns whether it did.
+    fn extend_probe(&mut self, seq: u64, paths: PathReports<'_>) -> bool {
         let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
         // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
-        let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len()
-            || self.sync_state.has_slow_transfer(self.cx.io.entered);
+        let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len();
         let wait = self.swim.timeouts.before_accusation(&self.cx, may_be_queued);
-        let until = probe.since + wait;
+        let late = LatePing::sent_at(probe.since, &self.cx);
+        let grace = late.grant_grace(&mut self.cx, &probe.target, paths(&probe.target));
+        let until = grace.unwrap_or(probe.since + wait);
         if until <= self.cx.now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
             return false;
         }

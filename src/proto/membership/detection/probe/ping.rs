@@ -1,7 +1,10 @@
 //! Sends pings and takes their acks. Some pings serve to confirm a peer's suspicion.
 
 use super::{PingPurpose, Pinged};
-use crate::proto::{Protocol, Timer, membership::detection::zones};
+use crate::proto::{
+    PathReports, Protocol, Timer,
+    membership::detection::{grace::LatePing, zones},
+};
 use crate::wire::{Accusation, Ack, Packet, Ping, Reached, Solicit, kind};
 use crate::{NodeId, NodeStatus, ProbeOutcome};
 
@@ -117,9 +120,11 @@ impl Protocol {
         self.cx.io.timers.set(Timer::SolicitEnd(seq), self.cx.now.time + wait);
     }
 
-    pub(in crate::proto) fn end_solicited(&mut self, seq: u64) {
+    pub(in crate::proto) fn end_solicited(&mut self, seq: u64, paths: PathReports<'_>) {
         let Some(ping) = self.swim.prober.pings.get(&seq) else { return };
-        let until = ping.sent + self.swim.timeouts.before_confirmation(&self.cx);
+        let grace =
+            LatePing::sent_at(ping.sent, &self.cx).grant_grace(&mut self.cx, &ping.to, paths(&ping.to));
+        let until = grace.unwrap_or(ping.sent + self.swim.timeouts.before_confirmation(&self.cx));
         if self.cx.now.time < until {
             self.cx.io.timers.set(Timer::SolicitEnd(seq), until);
             return;

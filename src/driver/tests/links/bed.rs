@@ -1,0 +1,268 @@
+//! Builds the network and the nodes of a case, and observes them through the public API alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use fastrand::Rng;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tempfile::NamedTempFile;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use super::{
+    case::{LinkCase, SeedForm},
+    routes,
+};
+use crate::{
+    Cluster, EventKind, EventStream, Options, SeedSource,
+    driver::tests::{PORT, World, address, world},
+    net::memory::{Bottleneck, Weather},
+    util::clock,
+};
+
+pub(super) const NAME: &str = "lb.example";
+/// The resolution of all measured times.
+const TICK: Duration = Duration::from_millis(10);
+
+pub(super) struct Bed {
+    pub(super) case: LinkCase,
+    pub(super) rng: Rng,
+    pub(super) world: World,
+    pub(super) nodes: Vec<Cluster>,
+    /// The zone of each node.
+    pub(super) zones: Vec<usize>,
+    /// The node that declared a death, and the dead node, in the order of the events.
+    pub(super) deaths: Vec<(usize, usize)>,
+    pub(super) suspicions: usize,
+    /// The number and the bytes of all values that were written.
+    pub(super) written: (usize, usize),
+    writes: Vec<TrackedWrite>,
+    events: Vec<EventStream>,
+    started: BTreeSet<SocketAddr>,
+    synced: BTreeSet<usize>,
+    starts: JoinSet<()>,
+    _seeds_file: NamedTempFile,
+}
+
+/// Records that were written together.
+struct TrackedWrite {
+    at: Instant,
+    /// The keys that have not been seen yet, each with the node that lacks it.
+    missing: Vec<(String, usize)>,
+    took: Duration,
+}
+
+struct Registry;
+
+impl SeedSource for Registry {
+    fn seeds(&self) -> Vec<String> {
+        vec![seed_name()]
+    }
+}
+
+impl Bed {
+    pub(super) fn new(case: LinkCase) -> Self {
+        clock::let_wall_follow_tokio();
+        let world = world(Weather::default());
+        let zones: Vec<_> =
+            case.zones.iter().enumerate().flat_map(|(zone, size)| vec![zone; *size]).collect();
+        let seeds_file = NamedTempFile::new().unwrap();
+        std::fs::write(&seeds_file, seed_name()).unwrap();
+        let mut nodes = Vec::new();
+        for (host, zone) in (1..).zip(&zones) {
+            let mut config = world.config(&format!("n{}", host - 1), host, &[]);
+            config.zone = Some(format!("z{zone}"));
+            match case.seeds {
+                SeedForm::Addresses => config.seeds = (0..zones.len()).map(|n| at(n).to_string()).collect(),
+                SeedForm::Name | SeedForm::GrowingName => config.seeds = vec![seed_name()],
+                #[cfg(feature = "srv")]
+                SeedForm::Service => config.seeds = vec![format!("dns+srv://_phalanx._udp.{NAME}")],
+                SeedForm::File => config.seeds_file = Some(seeds_file.path().into()),
+                SeedForm::Source | SeedForm::Join => {}
+            }
+            nodes.push(Cluster::new(config).unwrap());
+        }
+        let mut bed = Self {
+            rng: Rng::with_seed(!case.sim_seed),
+            case,
+            world,
+            events: nodes.iter().map(Cluster::events).collect(),
+            nodes,
+            zones,
+            deaths: Vec::new(),
+            suspicions: 0,
+            written: (0, 0),
+            writes: Vec::new(),
+            started: BTreeSet::new(),
+            synced: BTreeSet::new(),
+            starts: JoinSet::new(),
+            _seeds_file: seeds_file,
+        };
+        bed.lay_links();
+        bed.publish_names();
+        bed
+    }
+
+    fn lay_links(&mut self) {
+        let mut percents = BTreeMap::from([((0, 1), 100)]);
+        let mut latencies = BTreeMap::new();
+        for (from, here) in self.zones.iter().enumerate() {
+            for (to, there) in self.zones.iter().enumerate().filter(|(_, there)| *there != here) {
+                let pair = (*here.min(there), *here.max(there));
+                let percent = *percents.entry(pair).or_insert_with(|| self.rng.u32(50..=100));
+                latencies.insert((at(from), at(to)), self.case.round_trip * percent / 200);
+            }
+        }
+        self.world.network.set_latencies(latencies);
+        let zones = self.zones.iter().enumerate().map(|(node, zone)| (at(node), *zone)).collect();
+        self.world.network.set_bottleneck(Bottleneck::new(zones, self.case.kbit * 1_000, self.case.queue));
+    }
+
+    fn publish_names(&self) {
+        let by_zone =
+            (0..self.case.zones.len()).map(|zone| self.nodes_in(zone).into_iter().map(at).collect());
+        self.world.network.set_name(&format!("dns+srv://_phalanx._udp.{NAME}"), by_zone.collect());
+        self.world.network.set_name(&seed_name(), vec![(0..self.nodes.len()).map(at).collect()]);
+    }
+
+    pub(super) fn nodes_in(&self, zone: usize) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|node| self.zones[*node] == zone).collect()
+    }
+
+    /// Starts a node without waiting for it.
+    pub(super) fn start(&mut self, number: usize) {
+        let node = self.nodes[number].clone();
+        let form = self.case.seeds;
+        self.started.insert(at(number));
+        match form {
+            SeedForm::GrowingName => self.world.network.set_name(&seed_name(), vec![self.started.clone()]),
+            SeedForm::Source => node.add_seed_source(Arc::new(Registry)),
+            _ => {}
+        }
+        self.starts.spawn(async move {
+            node.start().await.unwrap();
+            if form == SeedForm::Join {
+                node.join(&[seed_name()]).await.unwrap();
+            }
+        });
+    }
+
+    /// Cuts one zone off from the others, or with `None` ends the cut.
+    pub(super) fn cut_off(&self, zone: Option<usize>) {
+        for (node, its_zone) in self.zones.iter().enumerate() {
+            self.world.network.group(at(node), u8::from(Some(*its_zone) == zone));
+        }
+    }
+
+    /// Writes `count` values of `len` bytes at once, and returns the number of this write.
+    pub(super) fn write(&mut self, writer: usize, (count, len): (usize, usize)) -> usize {
+        self.write_with(writer, (count, len), Options::default())
+    }
+
+    /// Writes a record with the size and the urgency of a drain.
+    pub(super) fn order(&mut self, writer: usize) -> usize {
+        self.write_with(writer, (1, 200), Options { urgent: true, ..Options::default() })
+    }
+
+    fn write_with(&mut self, writer: usize, (count, len): (usize, usize), options: Options) -> usize {
+        let value = "x".repeat(len);
+        let mut missing = Vec::new();
+        for _ in 0..count {
+            let key = self.written.0.to_string();
+            self.nodes[writer].broadcast_with(routes(), &key, &value, options).unwrap();
+            missing.extend((0..self.nodes.len()).map(|node| (key.clone(), node)));
+            self.written.0 += 1;
+            self.written.1 += len;
+        }
+        let at = clock::monotonic();
+        self.writes.push(TrackedWrite { at, missing, took: Duration::ZERO });
+        self.writes.len() - 1
+    }
+
+    /// The time until all nodes had a write; its age if one still lacks it.
+    pub(super) fn latency(&self, write: usize) -> Duration {
+        self.writes[write].took
+    }
+
+    pub(super) fn has_arrived(&self, write: usize) -> bool {
+        self.writes[write].missing.is_empty()
+    }
+
+    pub(super) fn has_all_writes(&self) -> bool {
+        self.writes.iter().all(|write| write.missing.is_empty())
+    }
+
+    pub(super) fn is_synced(&self, node: usize) -> bool {
+        self.synced.contains(&node)
+    }
+
+    pub(super) fn is_one_cluster(&self) -> bool {
+        let size = self.nodes.len();
+        (0..size).all(|node| self.is_synced(node) && self.nodes[node].alive_nodes().len() == size)
+    }
+
+    /// The bytes that all other zones have sent towards each zone, with their headers.
+    pub(super) fn bytes_into_zones(&self) -> Vec<usize> {
+        (0..self.case.zones.len()).map(|zone| self.world.network.bytes_into(zone)).collect()
+    }
+
+    pub(super) async fn run(&mut self, span: Duration) {
+        self.run_until(span, |_| false).await;
+    }
+
+    /// Lets time pass until a condition holds, and returns whether it did within the limit.
+    pub(super) async fn run_until(&mut self, limit: Duration, mut is_so: impl FnMut(&Self) -> bool) -> bool {
+        let end = clock::monotonic() + limit;
+        while !is_so(self) {
+            if clock::monotonic() >= end {
+                return false;
+            }
+            sleep(TICK).await;
+            self.observe_writes();
+            self.observe_events();
+        }
+        true
+    }
+
+    fn observe_writes(&mut self) {
+        let routes = routes();
+        for write in self.writes.iter_mut().filter(|write| !write.missing.is_empty()) {
+            write.took = write.at.elapsed();
+            while write.missing.last().is_some_and(|(key, n)| self.nodes[*n].get(&routes, key).is_some()) {
+                write.missing.pop();
+            }
+        }
+    }
+
+    fn observe_events(&mut self) {
+        for (observer, events) in self.events.iter_mut().enumerate() {
+            while let Some(Some(event)) = events.next().now_or_never() {
+                match event.kind {
+                    EventKind::NodeDead => {
+                        let dead = self.nodes.iter().position(|node| Some(node.node_id()) == event.node_id);
+                        self.deaths.push((observer, dead.unwrap()));
+                    }
+                    EventKind::NodeSuspect => self.suspicions += 1,
+                    EventKind::Synced => {
+                        self.synced.insert(observer);
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn at(node: usize) -> SocketAddr {
+    address(u8::try_from(node + 1).unwrap())
+}
+
+pub(super) fn seed_name() -> String {
+    format!("{NAME}:{PORT}")
+}

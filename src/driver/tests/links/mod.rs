@@ -1,0 +1,50 @@
+//! The test bed of links: whole nodes with the default settings, in zones that far and thin links connect.
+//!
+//! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs and judges it. The other files have named cases.
+
+mod bed;
+mod case;
+mod seeds;
+mod story;
+mod transfers;
+
+use std::time::Duration;
+
+use self::case::LinkCase;
+use crate::{StateType, dev::sim::band_asked_for};
+
+const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+const fn secs(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+fn routes() -> StateType {
+    StateType::shared("routes")
+}
+
+/// Runs one case on a runtime of its own, whose end stops the nodes.
+fn on_paused_time<T>(case: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
+    runtime.unwrap().block_on(case)
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn drawn_cases_keep_the_promises_of_links() {
+        let mut failed = Vec::new();
+        for sim_seed in band_asked_for().unwrap_or(0..4) {
+            let case = LinkCase::drawn(sim_seed);
+            let breaches = on_paused_time(story::run(case.clone()));
+            if !breaches.is_empty() {
+                println!("{case:?}\n    {breaches:?}");
+                failed.push(sim_seed);
+            }
+        }
+        assert!(failed.is_empty(), "repeat a case with PHALANX_SIM_SEED, one of {failed:?}");
+    }
+}

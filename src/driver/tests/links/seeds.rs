@@ -1,0 +1,100 @@
+//! Nodes whose seeds lead to one another become one cluster.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use super::{
+    bed::{Bed, at, seed_name},
+    case::{LinkCase, SEED_FORMS, SeedForm, StartOrder},
+    ms, on_paused_time, routes, secs, story,
+};
+
+fn assert_starts(case: &LinkCase) {
+    let breaches = on_paused_time(async { story::start(&mut Bed::new(case.clone())).await });
+    assert!(breaches.is_empty(), "{case:?}: {breaches:?}");
+}
+
+fn silent_addresses(count: u16) -> BTreeSet<SocketAddr> {
+    (1..=count).map(|port| ([10, 1, 0, 1], port).into()).collect()
+}
+
+#[test]
+fn a_new_site_joins_the_cluster_through_every_form_of_seed() {
+    for &seeds in SEED_FORMS {
+        assert_starts(&LinkCase {
+            seeds,
+            order: StartOrder::NewSites,
+            round_trip: ms(240),
+            ..LinkCase::plain()
+        });
+    }
+}
+
+#[test]
+fn sites_that_started_behind_a_firewall_merge_when_it_opens() {
+    for &seeds in SEED_FORMS.iter().filter(|form| **form != SeedForm::Join) {
+        assert_starts(&LinkCase { seeds, order: StartOrder::BehindFirewall, ..LinkCase::plain() });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn join_returns_at_the_first_admission_among_silent_addresses() {
+    let mut bed = Bed::new(LinkCase { seeds: SeedForm::Name, ..LinkCase::plain() });
+    bed.world.network.set_name(&seed_name(), Vec::new());
+    bed.world.network.set_name("other.example:1", vec![&silent_addresses(5) | &[at(0)].into()]);
+    bed.start(0);
+    bed.start(1);
+    bed.run(secs(1)).await;
+    let joined = tokio::time::timeout(secs(1), bed.nodes[1].join(&["other.example:1".into()])).await;
+    assert_eq!(joined.unwrap().unwrap(), 1);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_handshakes_of_new_sites_do_not_keep_a_thin_link_full() {
+        for sim_seed in [132, 190] {
+            let breaches = on_paused_time(story::run(LinkCase::drawn(sim_seed)));
+            assert!(breaches.is_empty(), "sim seed {sim_seed}: {breaches:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_of_a_thousand_addresses_is_tried_to_its_end_with_few_dials_at_a_time() {
+        let mut bed = Bed::new(LinkCase { zones: vec![1, 2], seeds: SeedForm::Join, ..LinkCase::plain() });
+        bed.start(0);
+        bed.run(secs(12)).await;
+        bed.nodes[0].broadcast(routes(), "old", "site").unwrap();
+        let answer = vec![[at(1), at(2)].into(), silent_addresses(1_000), [at(0)].into()];
+        bed.world.network.set_name(&seed_name(), answer);
+        for node in &bed.nodes[1..] {
+            node.update_config(crate::Config { seeds: vec![seed_name()], ..node.config() }).unwrap();
+            node.start().await.unwrap();
+        }
+        assert!(bed.nodes[2].stats().net.dials <= 16);
+        assert!(bed.run_until(secs(90), |bed| bed.is_synced(2)).await);
+        assert!(bed.nodes[2].get(&routes(), "old").is_some(), "it has founded a cluster");
+        let before = bed.nodes[2].stats().net.dials;
+        bed.run(secs(30)).await;
+        assert!(bed.nodes[2].stats().net.dials - before < 200);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_new_site_founds_no_cluster_while_the_state_crosses_a_thin_link() {
+        let mut bed = Bed::new(LinkCase {
+            zones: vec![1, 10],
+            kbit: 1_000,
+            seeds: SeedForm::Name,
+            ..LinkCase::plain()
+        });
+        bed.world.network.set_name(&seed_name(), vec![[at(0)].into()]);
+        bed.start(0);
+        bed.run(secs(10)).await;
+        bed.write(0, (6, 250_000));
+        for node in bed.nodes_in(1) {
+            bed.start(node);
+        }
+        assert!(bed.run_until(secs(120), |bed| bed.is_synced(1)).await);
+        assert_eq!(bed.nodes[1].states(&routes()).len(), 6);
+    }
+}

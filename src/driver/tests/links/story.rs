@@ -1,0 +1,187 @@
+//! The phases of a case, each with its checks: the start, a burst among steady writes, and a cut.
+
+use std::time::Duration;
+
+use super::{
+    bed::Bed,
+    case::{LinkCase, StartOrder},
+    ms, routes, secs,
+};
+use crate::util::clock;
+
+/// The time for anything that only has to happen in the end.
+const EVENTUALLY: Duration = secs(90);
+/// The bytes around one value: its record, its hand-off, and their packet.
+const BYTES_PER_VALUE: usize = 200;
+/// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the cluster.
+const BYTES_PER_NODE: usize = 500;
+
+/// A promise that a case has broken.
+#[derive(Debug)]
+#[expect(dead_code, reason = "a failed test prints the fields")]
+pub(super) enum Breach {
+    SeveralClusters { sizes: Vec<usize> },
+    SyncedWithoutState { node: usize },
+    LostWrite,
+    FalseDeath { by: usize, of: usize },
+    Copies { into_zone: usize, bytes: usize, allowed: usize },
+    NoRecovery { latency: Duration, allowed: Duration },
+    LateOrder(Duration),
+}
+
+/// Runs all phases of a case.
+pub(super) async fn run(case: LinkCase) -> Vec<Breach> {
+    let mut bed = Bed::new(case);
+    let mut breaches = start(&mut bed).await;
+    if breaches.is_empty() {
+        breaches.extend(burst(&mut bed).await);
+        breaches.extend(cut(&mut bed).await);
+    }
+    breaches
+}
+
+/// Starts the nodes, which must become one cluster.
+pub(super) async fn start(bed: &mut Bed) -> Vec<Breach> {
+    let mut breaches = Vec::new();
+    match bed.case.order {
+        StartOrder::Shuffled(apart) => start_shuffled(bed, apart).await,
+        StartOrder::NewSites => breaches.extend(start_new_sites(bed).await),
+        StartOrder::BehindFirewall => {
+            bed.cut_off(Some(0));
+            start_shuffled(bed, Duration::ZERO).await;
+            bed.run(secs(15)).await;
+            bed.cut_off(None);
+        }
+    }
+    breaches.extend(converge(bed).await);
+    bed.run(secs(10)).await; // the remaining handshakes are not part of what is measured next
+    breaches.extend(false_death(bed));
+    breaches
+}
+
+async fn start_shuffled(bed: &mut Bed, apart: Duration) {
+    let mut order: Vec<_> = (0..bed.nodes.len()).collect();
+    bed.rng.shuffle(&mut order);
+    for node in order {
+        bed.start(node);
+        let pause = apart * bed.rng.u32(0..=100) / 100;
+        bed.run(pause).await;
+    }
+}
+
+async fn start_new_sites(bed: &mut Bed) -> Option<Breach> {
+    for node in bed.nodes_in(0) {
+        bed.start(node);
+    }
+    bed.run(secs(12)).await;
+    bed.nodes[0].broadcast(routes(), "old", "site").unwrap();
+    bed.run(secs(1)).await;
+    let newcomers = bed.case.zones[0]..bed.nodes.len();
+    for node in newcomers.clone() {
+        bed.start(node);
+    }
+    let mut empty = None;
+    let is_decided = |bed: &Bed| {
+        empty =
+            newcomers.clone().find(|n| bed.is_synced(*n) && bed.nodes[*n].get(&routes(), "old").is_none());
+        empty.is_some() || bed.is_one_cluster()
+    };
+    bed.run_until(EVENTUALLY, is_decided).await;
+    empty.map(|node| Breach::SyncedWithoutState { node })
+}
+
+/// Writes steadily at one node. In between, that node writes a burst, and any node gives an order.
+pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
+    let case = bed.case.clone();
+    let writer = bed.rng.usize(..bed.nodes.len());
+    let begun = clock::monotonic();
+    let before = bed.bytes_into_zones();
+    write_steadily(bed, writer, secs(3)).await;
+    let burst = bed.write(writer, case.burst);
+    let backlog = case.time_of(case.burst.0 * (case.burst.1 + BYTES_PER_VALUE));
+    write_steadily(bed, writer, backlog / 3).await;
+    let operator = bed.rng.usize(..bed.nodes.len());
+    let order = bed.order(operator);
+    // The steady writes and the headers leave a third of the link. QUIC needs round trips to find its rate.
+    write_steadily(bed, writer, backlog * 3 + case.round_trip * 30).await;
+    let has_passed = bed.has_arrived(burst);
+    let last = write_steadily(bed, writer, secs(3)).await;
+    let mut breaches = Vec::from_iter(converge(bed).await);
+    let latency = if has_passed { percentile(bed, &last, 50) } else { bed.latency(burst) };
+    let allowed = case.round_trip + case.time_of(case.value_len) * 2 + ms(50);
+    if latency > allowed {
+        breaches.push(Breach::NoRecovery { latency, allowed });
+    }
+    if bed.latency(order) > secs(3) {
+        breaches.push(Breach::LateOrder(bed.latency(order)));
+    }
+    breaches.extend(copies(bed, &before, begun.elapsed()));
+    breaches.extend(false_death(bed));
+    breaches
+}
+
+/// Cuts off one zone while every node writes.
+async fn cut(bed: &mut Bed) -> Vec<Breach> {
+    let zone = bed.rng.usize(..bed.case.zones.len());
+    bed.cut_off(Some(zone));
+    for writer in 0..bed.nodes.len() {
+        bed.write(writer, (1, bed.case.value_len));
+    }
+    bed.run(bed.case.cut).await;
+    bed.cut_off(None);
+    bed.run(secs(5)).await;
+    let mut breaches = Vec::from_iter(converge(bed).await);
+    if bed.case.cut > secs(1) {
+        bed.deaths.retain(|(by, of)| (bed.zones[*by] == zone) == (bed.zones[*of] == zone));
+    }
+    breaches.extend(false_death(bed));
+    breaches.extend(confirm(bed).await);
+    breaches
+}
+
+/// Checks that a write is confirmed by every node, and that every node has it by then.
+async fn confirm(bed: &Bed) -> Option<Breach> {
+    let spread = bed.nodes[0].broadcast_confirmed(routes(), "last", "word", EVENTUALLY).await.unwrap();
+    let is_everywhere = bed.nodes.iter().all(|node| node.get(&routes(), "last").is_some());
+    (!is_everywhere || spread.reached.len() < bed.nodes.len()).then_some(Breach::LostWrite)
+}
+
+pub(super) async fn write_steadily(bed: &mut Bed, writer: usize, span: Duration) -> Vec<usize> {
+    let end = clock::monotonic() + span;
+    let mut numbers = Vec::new();
+    while clock::monotonic() < end {
+        numbers.push(bed.write(writer, (1, bed.case.value_len)));
+        bed.run(bed.case.write_interval()).await;
+    }
+    numbers
+}
+
+pub(super) fn percentile(bed: &Bed, writes: &[usize], percent: usize) -> Duration {
+    let mut latencies: Vec<_> = writes.iter().map(|write| bed.latency(*write)).collect();
+    latencies.sort_unstable();
+    latencies[(latencies.len() - 1) * percent / 100]
+}
+
+/// Waits until there is one cluster in which every node has every write.
+pub(super) async fn converge(bed: &mut Bed) -> Option<Breach> {
+    if !bed.run_until(EVENTUALLY, Bed::is_one_cluster).await {
+        let sizes = bed.nodes.iter().map(|node| node.alive_nodes().len()).collect();
+        return Some(Breach::SeveralClusters { sizes });
+    }
+    let has_all = bed.run_until(EVENTUALLY, Bed::has_all_writes).await;
+    (!has_all).then_some(Breach::LostWrite)
+}
+
+fn false_death(bed: &mut Bed) -> Option<Breach> {
+    bed.deaths.drain(..).next().map(|(by, of)| Breach::FalseDeath { by, of })
+}
+
+/// Compares the bytes that have entered each zone with one copy of every value.
+fn copies(bed: &Bed, before: &[usize], span: Duration) -> Option<Breach> {
+    let (count, len) = bed.written;
+    let seconds = usize::try_from(span.as_secs()).unwrap();
+    let allowed = len * 13 / 10 + count * BYTES_PER_VALUE + seconds * bed.nodes.len() * BYTES_PER_NODE;
+    let carried = bed.bytes_into_zones().into_iter().zip(before).map(|(after, before)| after - before);
+    let (into_zone, bytes) = carried.enumerate().max_by_key(|(_, bytes)| *bytes)?;
+    (bytes > allowed).then_some(Breach::Copies { into_zone, bytes, allowed })
+}

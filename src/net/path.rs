@@ -1,0 +1,129 @@
+//! Derives a `PathReport` from a connection's acks and frames. Only authenticated packets count: quinn's number of UDP
+//! datagrams includes forged ones.
+
+use std::time::{Duration, Instant};
+
+use quinn::FrameStats;
+
+use crate::wire::path::{PathCondition, PathReport};
+
+/// A packet of this many bytes counts as full. Pings and acks are much shorter.
+const FULL: u64 = 1_000;
+/// A round trip this much above the shortest shows a queue. It is twice the time by which a peer may delay an ack.
+const QUEUED: Duration = Duration::from_millis(50);
+/// An older round trip says nothing about the queue.
+const QUEUE_KNOWN_FOR: Duration = Duration::from_secs(5);
+/// A path counts as lossy until this many packets in a row have arrived.
+const LOSSY_FOR: u32 = 100;
+/// The most time that a peer gains by feigning long round trips.
+const ANSWER_MAX: Duration = Duration::from_secs(4);
+
+/// The acks of one connection. quinn shows them only to the congestion controller, which therefore keeps this.
+#[derive(Clone)]
+pub(super) struct AckHistory {
+    acked: Instant,
+    delivered: Instant,
+    /// The time at which the newest acknowledged packet was sent.
+    newest: Instant,
+    latest_rtt: Duration,
+    least_rtt: Duration,
+    /// The packets that have to arrive before the last loss is forgotten.
+    lossy_for: u32,
+}
+
+impl AckHistory {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            acked: now,
+            delivered: now,
+            newest: now,
+            latest_rtt: Duration::ZERO,
+            least_rtt: Duration::MAX,
+            lossy_for: 0,
+        }
+    }
+
+    pub(super) fn note_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
+        self.acked = now;
+        if bytes >= FULL {
+            self.delivered = now;
+        }
+        if sent >= self.newest {
+            self.newest = sent;
+            self.latest_rtt = now.saturating_duration_since(sent);
+            self.least_rtt = self.least_rtt.min(self.latest_rtt);
+        }
+        self.lossy_for = self.lossy_for.saturating_sub(1);
+    }
+
+    pub(super) fn note_loss(&mut self, now: Instant) {
+        if !self.is_queued(now) {
+            self.lossy_for = LOSSY_FOR;
+        }
+    }
+
+    pub(super) fn latest_rtt(&self) -> Duration {
+        self.latest_rtt
+    }
+
+    /// Reports the path, given the latest arrival of a frame, the smoothed round trip, and whether the window has room.
+    pub(super) fn report(
+        &self,
+        arrived: Instant,
+        smoothed: Duration,
+        has_room: bool,
+        now: Instant,
+    ) -> PathReport {
+        let condition = if self.is_queued(now) {
+            PathCondition::Queued
+        } else if self.lossy_for > 0 && has_room {
+            PathCondition::Lossy
+        } else {
+            PathCondition::Clear
+        };
+        PathReport {
+            since_arrival: now.saturating_duration_since(arrived.max(self.acked)),
+            since_ack: now.saturating_duration_since(self.acked),
+            since_delivery: now.saturating_duration_since(self.delivered),
+            answer_within: self.answer_within(smoothed, now).min(ANSWER_MAX),
+            condition,
+        }
+    }
+
+    fn is_queued(&self, now: Instant) -> bool {
+        self.latest_rtt.saturating_sub(self.least_rtt) > QUEUED && now < self.acked + QUEUE_KNOWN_FOR
+    }
+
+    fn answer_within(&self, smoothed: Duration, now: Instant) -> Duration {
+        if self.is_queued(now) {
+            return self.latest_rtt * 2; // slow start doubles a queue in each round trip
+        }
+        // The latest round trip includes the delay of its ack, and the smoothed one remembers old queues.
+        let rtt = smoothed.min(self.latest_rtt);
+        rtt + rtt.min(QUEUED + rtt / 8)
+    }
+}
+
+/// Dates the arrival of frames. quinn only counts them, so a higher count means that one came after the previous sample.
+pub(super) struct FrameArrivals {
+    count: u64,
+    sampled: Instant,
+    latest: Instant,
+}
+
+impl FrameArrivals {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { count: 0, sampled: now, latest: now }
+    }
+
+    /// Returns the latest time after which a frame has certainly arrived.
+    pub(super) fn sample(&mut self, frames: &FrameStats, now: Instant) -> Instant {
+        let count = frames.acks + frames.datagram + frames.ping + frames.stream;
+        if count > self.count {
+            self.latest = self.sampled;
+        }
+        self.count = count;
+        self.sampled = now;
+        self.latest
+    }
+}

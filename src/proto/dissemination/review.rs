@@ -1,0 +1,149 @@
+//! Decides whether an unacknowledged hand-off is lost, or still on its way.
+//!
+//! A datagram is lost once its ack is overdue. QUIC delivers a stream by itself, so a batch in one waits for as long as
+//! the stream moves and the relay's core answers.
+
+use std::time::Duration;
+
+use super::{BULK_LEN, Handoff, Spreader, gossip::NEWS_AGE, streams::LONG};
+use crate::proto::membership::{detection::closed_port::PortCue, table::members};
+use crate::proto::{Context, PathReports, Protocol, Time};
+use crate::wire::limits::{BACKLOG_MAX, VALUE_LEN_MAX};
+use crate::wire::path::{PathCondition, PathReport};
+
+/// A longer payload has a large value, since a bulk batch is full at half of this.
+pub(super) const LARGE: usize = 2 * BULK_LEN;
+/// A copy of this many bytes takes up to three packets.
+const CHEAP: usize = 4 * 1024;
+/// The bytes per millisecond that are assumed of a link which has shown nothing yet: 256 kbit/s.
+const THIN_RATE: usize = 32;
+/// The bytes per millisecond below which a stream does not count as moving.
+const LEAST_RATE: usize = 1;
+/// The longest standstill of a stream, and the longest silence of its relay, beyond the path's round trip.
+const STANDSTILL_MAX: Duration = Duration::from_secs(2);
+
+impl Protocol {
+    /// Handles the timer of a hand-off: it waits longer, or goes to another relay.
+    pub(in crate::proto) fn review_handoff(&mut self, number: u64, paths: PathReports<'_>) {
+        let now = self.cx.now.time;
+        let Some(mut handoff) = self.spreader.take_handoff(number) else { return };
+        let late = now.since(handoff.due);
+        let busy = self.swim.timeouts.before_retry(&self.cx).busy;
+        if (late > handoff.wait / 2 || busy > handoff.wait) && !handoff.excused {
+            // The ack may be waiting unread.
+            handoff.excused = true;
+            handoff.due = now + late.max(handoff.wait).max(busy);
+            self.spreader.await_ack(&mut self.cx.io, number, handoff);
+            return;
+        }
+        self.spreader.batcher.release(&handoff.batch);
+        let path = paths(&handoff.to);
+        match self.extend_wait(number, &mut handoff, path) {
+            Some(_) if is_early_copy_due(&self.spreader, &handoff, path) => {
+                handoff.tried.push(handoff.to.clone());
+                self.retry(number, handoff);
+            }
+            Some(due) => {
+                handoff.due = due;
+                self.spreader.await_ack(&mut self.cx.io, number, handoff);
+            }
+            None => self.redelegate(number, handoff),
+        }
+        self.resume_spreading(); // the bulk window has room, and no ack may come to notice it
+    }
+
+    /// Returns the time of the next review, or `None` if the hand-off has timed out.
+    fn extend_wait(&mut self, number: u64, handoff: &mut Handoff, path: Option<PathReport>) -> Option<Time> {
+        let now = self.cx.now.time;
+        if !self.cx.members.is_linked(&handoff.to) {
+            return None;
+        }
+        let len = handoff.batch.payload.len();
+        let retry = self.swim.timeouts.before_retry(&self.cx);
+        let wait = match path {
+            Some(path) => retry.after(path.answer_within, len),
+            None => retry.of(&self.cx.members, &handoff.to, len),
+        };
+        let age = now.since(handoff.sent);
+        if len > LARGE {
+            announce_backlog(&mut self.spreader, &self.cx, handoff);
+        }
+        let overdue = handoff.sent + wait;
+        if now < overdue {
+            if !self.cx.members.is_far(&handoff.to) {
+                // One slow moment lengthens the wait, and must not delay the detection of a kill.
+                self.check_port(&handoff.to, PortCue::MissedHandoff);
+            }
+            return Some(overdue);
+        }
+        let deadline = stream_deadline(&mut self.spreader, &mut self.cx, handoff, wait, path)
+            .filter(|deadline| now < *deadline)?;
+        handoff.is_backlog = true;
+        self.spreader.retries.note_timeout(number, handoff);
+        let quiet = age.min(self.cx.config.ping_timeout);
+        if self.spreader.streams.take_ping(handoff, quiet, now) {
+            // The ping passes the backlog. Its ack shows that the relay's core runs, and shows QUIC what was lost.
+            self.ask_sign_of_life(&handoff.to);
+            self.probe_silent(&handoff.to);
+            if path.is_none_or(|path| path.since_ack >= quiet) {
+                self.check_port(&handoff.to, PortCue::MissedHandoff);
+            }
+        }
+        if age >= NEWS_AGE {
+            announce_backlog(&mut self.spreader, &self.cx, handoff);
+        }
+        Some(deadline.min(now + quiet))
+    }
+}
+
+fn time_of(bytes: usize, bytes_per_ms: usize) -> Duration {
+    Duration::from_millis((bytes / bytes_per_ms) as u64)
+}
+
+/// Whether to send one cheap copy without waiting. On a far path that loses packets, that saves a round trip.
+fn is_early_copy_due(spreader: &Spreader, handoff: &Handoff, path: Option<PathReport>) -> bool {
+    path.is_some_and(|path| path.condition == PathCondition::Lossy)
+        && handoff.tried.is_empty()
+        && (handoff.stream_end.is_none() || spreader.streams.backlog(&handoff.to) <= CHEAP)
+}
+
+/// The time until which a hand-off may wait in its stream without further progress; `None` if it is in no stream.
+fn stream_deadline(
+    spreader: &mut Spreader,
+    cx: &mut Context,
+    handoff: &Handoff,
+    wait: Duration,
+    path: Option<PathReport>,
+) -> Option<Time> {
+    let stream = *spreader.streams.holding(handoff)?;
+    if spreader.backlogged >= BACKLOG_MAX {
+        return None;
+    }
+    let heard = cx.members.get(&handoff.to)?.heard.unwrap_or(stream.moved).max(stream.moved);
+    let delivered = path.map_or(stream.moved, |path| cx.now.time - path.since_delivery);
+    let mut stalls = delivered.max(stream.moved) + wait;
+    if !is_cheap_to_replace(cx, handoff) {
+        stalls += time_of(stream.backlog(), THIN_RATE).min(STANDSTILL_MAX);
+    }
+    let hangs = heard + wait + STANDSTILL_MAX;
+    // The delivered packets may be another stream's.
+    let trickles =
+        stream.moved + wait + STANDSTILL_MAX + time_of(stream.backlog().min(VALUE_LEN_MAX), LEAST_RATE);
+    Some(stalls.min(hangs).min(trickles))
+}
+
+/// Whether other members wait for the relay, and a needless copy would cost them less than patience.
+fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
+    if handoff.batch.payload.len() > LARGE || cx.members.is_far(&handoff.to) {
+        return false;
+    }
+    members::within(cx.members.ring(), &handoff.span).iter().any(|at| at.node_id != handoff.to)
+}
+
+/// Announces a long backlog. Relays within a site do not, since under overload they all would.
+fn announce_backlog(spreader: &mut Spreader, cx: &Context, handoff: &Handoff) {
+    let may_announce = handoff.batch.has_local_writes || cx.members.is_far(&handoff.to);
+    if may_announce && spreader.streams.backlog(&handoff.to) >= LONG {
+        spreader.announce_transit(&handoff.span, cx.now.time);
+    }
+}

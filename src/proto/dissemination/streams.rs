@@ -1,0 +1,109 @@
+//! Tracks the hand-offs in each relay's message stream. A stream keeps its order, so an ack shows how far it has come.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::Handoff;
+use crate::NodeId;
+use crate::proto::{Members, Time};
+use crate::wire::Span;
+
+/// From this many bytes on, a batch or a backlog is *long*: it takes half a second at 256 kbit/s.
+pub(super) const LONG: usize = 16 * 1024;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct RelayStreams(BTreeMap<NodeId, RelayStream>);
+
+/// Positions in one stream, in bytes of payload.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RelayStream {
+    sent: u64,
+    /// Nothing up to here is awaited any more. Invariant: at most `sent`.
+    passed: u64,
+    /// The hand-offs that refer to this stream. Without any, it has no backlog.
+    awaited: usize,
+    /// When the relay last acknowledged a hand-off, or the backlog began.
+    pub(super) moved: Time,
+    /// When the relay was last pinged because of the backlog.
+    pinged: Time,
+}
+
+impl RelayStream {
+    pub(super) fn backlog(&self) -> usize {
+        usize::try_from(self.sent - self.passed).unwrap_or(usize::MAX)
+    }
+}
+
+impl RelayStreams {
+    /// Appends a batch to a relay's stream, and returns the position of its end.
+    pub(super) fn push(&mut self, relay: &NodeId, len: usize, now: Time) -> u64 {
+        let stream = self.0.entry(relay.clone()).or_default();
+        if stream.backlog() == 0 {
+            stream.moved = now;
+        }
+        stream.awaited += 1;
+        stream.sent += len as u64;
+        stream.sent
+    }
+
+    /// The stream in which a hand-off still waits, as far as this node knows.
+    pub(super) fn holding(&mut self, handoff: &Handoff) -> Option<&mut RelayStream> {
+        let end = handoff.stream_end?;
+        self.0.get_mut(&handoff.to).filter(|stream| stream.passed < end && end <= stream.sent)
+    }
+
+    /// Notes a ping to a hand-off's relay, unless there was one or an ack within `quiet`. Returns whether it did.
+    pub(super) fn take_ping(&mut self, handoff: &Handoff, quiet: Duration, now: Time) -> bool {
+        let Some(stream) = self.holding(handoff) else { return false };
+        let is_due = now.since(stream.pinged.max(stream.moved)) >= quiet;
+        if is_due {
+            stream.pinged = now;
+        }
+        is_due
+    }
+
+    /// Notes the relay's ack of a hand-off, which shows that all earlier ones have left the stream too.
+    pub(super) fn note_ack(&mut self, handoff: &Handoff, now: Time) {
+        if let Some((stream, end)) = self.holding(handoff).zip(handoff.stream_end) {
+            stream.passed = end;
+            stream.moved = now;
+        }
+    }
+
+    /// Stops waiting for a hand-off that has ended, or goes to another relay.
+    pub(super) fn release(&mut self, handoff: &Handoff) {
+        if handoff.stream_end.is_some()
+            && let Some(stream) = self.0.get_mut(&handoff.to)
+        {
+            stream.awaited = stream.awaited.saturating_sub(1); // the relay may have been forgotten meanwhile
+            if stream.awaited == 0 {
+                stream.passed = stream.sent;
+            }
+        }
+    }
+
+    /// Empties the stream of a connection that has ended.
+    pub(super) fn clear(&mut self, relay: &NodeId) {
+        if let Some(stream) = self.0.get_mut(relay) {
+            stream.passed = stream.sent;
+        }
+    }
+
+    pub(super) fn forget(&mut self, relay: &NodeId) {
+        self.0.remove(relay);
+    }
+
+    pub(super) fn backlog(&self, relay: &NodeId) -> usize {
+        self.0.get(relay).map_or(0, RelayStream::backlog)
+    }
+
+    /// The relay of another zone that has the longest backlog, if that is long.
+    pub(super) fn busiest(&self, members: &Members, span: &Span) -> Option<&NodeId> {
+        if span.zone == *members.my_zone() {
+            return None;
+        }
+        let long = self.0.iter().filter(|(_, stream)| stream.backlog() >= LONG);
+        let usable =
+            long.filter(|(id, _)| members.get(id).is_some_and(|m| m.can_relay() && m.is_within(span)));
+        usable.max_by_key(|(_, stream)| stream.backlog()).map(|(id, _)| id)
+    }
+}
