@@ -40,12 +40,12 @@ use crate::{
 };
 
 #[cfg(feature = "srv")]
-use crate::driver::srv::Resolver;
+use crate::driver::srv::{ALL_HOSTS_MAX, HOSTS_MAX, Resolver};
 
 /// How often a silent seed gets the full handshake timeout, which suits slow paths and allows a diagnosis.
 const THOROUGH: Duration = Duration::from_secs(60);
-/// Time limit for resolving a name. A resolver with two dead servers takes 20 s.
-const RESOLVE_MAX: Duration = Duration::from_secs(5);
+/// Time limit for resolving a name. The system's resolver waits 5 s for each dead server, in each search domain.
+const RESOLVE_MAX: Duration = Duration::from_secs(30);
 
 /// How often a seeds file is checked for changes.
 const FILE_POLL: Duration = Duration::from_secs(2);
@@ -54,6 +54,15 @@ const FAULTS_LOGGED: usize = 10;
 
 /// Addresses in order of priority.
 type Found = Vec<BTreeSet<SocketAddr>>;
+
+/// How many of an SRV name's targets are resolved.
+#[derive(Clone, Copy)]
+enum LookupExtent {
+    /// A node that is not synced must try every target before it founds a cluster.
+    All,
+    /// A sample spares the name servers of a large fleet.
+    Sample,
+}
 
 #[derive(Clone)]
 pub(super) enum SeedOrigin {
@@ -140,6 +149,11 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
     let mut faulty_lines = Vec::new();
     let begun = clock::monotonic();
     let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else { return };
+    if let SeedOrigin::Seed(_) = seed
+        && let Some(run) = run.upgrade()
+    {
+        run.step(|protocol, _| protocol.search_seed(registration.number)); // its first lookup may take long
+    }
     let mut dialler = SeedDialler::new(registration.number, &seed, first);
     loop {
         seed.wait_until_due(&registration.due).await;
@@ -242,7 +256,9 @@ async fn try_seed(
     dialler: &mut SeedDialler,
     patience: Duration,
 ) -> SeedOutcome {
-    let found = match seed.resolve().await {
+    let is_synced = run.read(Protocol::is_synced) == Some(true);
+    let extent = if is_synced { LookupExtent::Sample } else { LookupExtent::All };
+    let found = match seed.resolve(extent).await {
         Ok(found) => found,
         Err(error) => return SeedOutcome::Failed(error),
     };
@@ -253,7 +269,8 @@ async fn try_seed(
     dialler.attempt(run, found, patience).await
 }
 
-async fn resolve(seed: &Seed) -> Result<Found, Error> {
+#[cfg_attr(not(feature = "srv"), expect(unused_variables, reason = "only SRV names have targets"))]
+async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
     #[cfg(test)]
     if let Some(found) = crate::net::memory::current().and_then(|network| network.resolve(&shown(seed))) {
         return Ok(found);
@@ -264,7 +281,7 @@ async fn resolve(seed: &Seed) -> Result<Found, Error> {
             match timeout(RESOLVE_MAX, tokio::net::lookup_host((host.as_str(), *port))).await {
                 Ok(Ok(addresses)) => Ok(vec![addresses.map(canonical).collect()]),
                 Ok(Err(error)) => Err(unresolved(&shown(seed), &format!("it was not resolved: {error}"))),
-                Err(_) => Err(unresolved(&shown(seed), "it was not resolved within 5 s")),
+                Err(_) => Err(unresolved(&shown(seed), "it was not resolved within 30 s")),
             }
         }
         #[cfg(feature = "srv")]
@@ -273,7 +290,11 @@ async fn resolve(seed: &Seed) -> Result<Found, Error> {
                 Some(server) => Resolver::new(&[*server]),
                 None => Resolver::of_the_system().await,
             };
-            let found = resolver.service(name).await;
+            let count = match extent {
+                LookupExtent::All => ALL_HOSTS_MAX,
+                LookupExtent::Sample => HOSTS_MAX,
+            };
+            let found = resolver.service(name, count).await;
             let canonical = |some: BTreeSet<_>| some.into_iter().map(canonical).collect();
             found
                 .map(|found| found.into_iter().map(canonical).collect())
@@ -287,11 +308,11 @@ fn unresolved(seed: &str, reason: &str) -> Error {
 }
 
 impl SeedOrigin {
-    async fn resolve(&self) -> Result<Found, Error> {
+    async fn resolve(&self, extent: LookupExtent) -> Result<Found, Error> {
         let parsed =
             |text: &String| Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why));
         let seeds: Vec<_> = match self {
-            Self::Seed(seed) => return resolve(seed).await,
+            Self::Seed(seed) => return resolve(seed, extent).await,
             Self::Known(peers) => return Ok(vec![peers.iter().copied().collect()]),
             Self::File(path) => {
                 let seed = |line: Result<_, String>| line.map_err(|fault| unresolved(&self.shown(), &fault));
@@ -313,7 +334,7 @@ impl SeedOrigin {
             for seed in seeds.by_ref().take(DIALS) {
                 match seed {
                     Ok(seed) => {
-                        names.spawn(async move { resolve(&seed).await });
+                        names.spawn(async move { resolve(&seed, extent).await });
                     }
                     Err(error) => fault = Some(error),
                 }

@@ -20,6 +20,7 @@ use std::{
 
 use simple_dns::{Packet, PacketFlag, RCODE, TYPE, rdata::RData};
 use tokio::{
+    sync::Semaphore,
     task::{JoinSet, spawn_blocking},
     time::{Instant, timeout_at},
 };
@@ -30,15 +31,17 @@ use self::{
 };
 use crate::{config::read_bounded, util::clock};
 
-/// Time limit of a seed's query. Two in sequence, for the records and then their hosts, fit a seed's limit.
+/// Time limit of a seed's query.
 const ASK_MAX: Duration = Duration::from_secs(2);
 /// The next server is asked after this long, and the earlier ones may still answer. Three fit [`ASK_MAX`].
 const NEXT_SERVER: Duration = Duration::from_millis(600);
 /// The most system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
-/// The most targets resolved in one lookup.
-const HOSTS_MAX: usize = 16;
-/// So many of them are drawn without regard to priority and weight, so that every target is tried in time.
+/// The targets that are resolved at a time, and in all by a sample.
+pub(super) const HOSTS_MAX: usize = 16;
+/// The most targets that a complete lookup resolves.
+pub(super) const ALL_HOSTS_MAX: usize = 256;
+/// So many targets are drawn without regard to priority and weight, so that every target is tried in time.
 const HOSTS_AT_RANDOM: usize = 4;
 /// How many addresses of one host are taken, of each family.
 const ADDRESSES_MAX: usize = 8;
@@ -83,8 +86,8 @@ impl Resolver {
         Self { search: Arc::new(SearchList::parse(&text)), ..Self::new(&servers_in(&text)) }
     }
 
-    /// The addresses of a service, those of the first priority first.
-    pub(super) async fn service(&self, service: &str) -> Result<Vec<BTreeSet<SocketAddr>>> {
+    /// The addresses of up to `count` targets of a service, those of the first priority first.
+    pub(super) async fn service(&self, service: &str, count: usize) -> Result<Vec<BTreeSet<SocketAddr>>> {
         let mut targets =
             self.search.find(service, AfterFault::NextDomain, |name| self.targets(name)).await?;
         targets.retain(|target| !target.host.is_empty() && target.port > 0);
@@ -92,9 +95,14 @@ impl Resolver {
             return Err(Error::other("its record says that there is no such service"));
         }
         let mut hosts = JoinSet::new();
-        for Target { priority, port, host, .. } in chosen(targets) {
+        let turns = Arc::new(Semaphore::new(HOSTS_MAX));
+        for Target { priority, port, host, .. } in chosen(targets, count) {
             let resolver = self.clone();
-            hosts.spawn(async move { (priority, port, resolver.addresses(&host).await) });
+            let turns = Arc::clone(&turns);
+            hosts.spawn(async move {
+                let _turn = turns.acquire().await;
+                (priority, port, resolver.addresses(&host).await)
+            });
         }
         let mut found = BTreeMap::<u16, BTreeSet<_>>::new();
         let mut fault = None;
@@ -226,16 +234,16 @@ fn ip(data: &RData<'_>) -> Option<IpAddr> {
 }
 
 /// Selects targets by priority, and within a priority at random in proportion to weight.
-fn chosen(targets: Vec<Target>) -> impl Iterator<Item = Target> {
+fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0 gets a small rate.
     let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
     let mut drawn: Vec<_> = targets.into_iter().map(|target| (draw(&target), target)).collect();
     drawn.sort_by(|(a, one), (b, other)| one.priority.cmp(&other.priority).then(a.total_cmp(b)));
-    if drawn.len() > HOSTS_MAX {
-        random.shuffle(&mut drawn[HOSTS_MAX - HOSTS_AT_RANDOM..]);
+    if drawn.len() > count {
+        random.shuffle(&mut drawn[count - HOSTS_AT_RANDOM..]);
     }
-    drawn.into_iter().map(|(_, target)| target).take(HOSTS_MAX)
+    drawn.into_iter().map(|(_, target)| target).take(count)
 }
 
 /// The name servers in a resolv.conf, or localhost if there are none.

@@ -98,7 +98,7 @@ fn honest(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
 }
 
 async fn found(server: SocketAddr) -> std::result::Result<Vec<BTreeSet<SocketAddr>>, String> {
-    Resolver::new(&[server]).service(SERVICE).await.map_err(|error| error.to_string())
+    Resolver::new(&[server]).service(SERVICE, HOSTS_MAX).await.map_err(|error| error.to_string())
 }
 
 fn addresses(range: RangeInclusive<u8>, port: u16) -> BTreeSet<SocketAddr> {
@@ -182,7 +182,8 @@ async fn silence_ends_within_the_time_for_one_question() {
 fn the_first_priority_and_the_greatest_weight_are_chosen_of_many() {
     let target = |priority, weight, port| Target { priority, weight, port, host: "h".into() };
     let many = || (0..1_000).map(|_| target(1, 0, 7));
-    let chosen: Vec<_> = chosen(many().chain([target(1, u16::MAX, 8), target(0, 0, 9)]).collect()).collect();
+    let chosen: Vec<_> =
+        chosen(many().chain([target(1, u16::MAX, 8), target(0, 0, 9)]).collect(), HOSTS_MAX).collect();
     assert_eq!(chosen.len(), HOSTS_MAX);
     assert_eq!([chosen[0].port, chosen[1].port], [9, 8]);
 }
@@ -191,7 +192,7 @@ fn the_first_priority_and_the_greatest_weight_are_chosen_of_many() {
 fn targets_of_a_later_priority_are_chosen_too() {
     let targets =
         (0..1_000).map(|n| Target { priority: u16::from(n >= 16), weight: 0, port: 7, host: "h".into() });
-    assert!(chosen(targets.collect()).any(|target| target.priority == 1));
+    assert!(chosen(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
 }
 
 #[test]
@@ -250,6 +251,28 @@ fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster 
 }
 
 #[tokio::test]
+async fn a_node_that_is_not_synced_resolves_every_target_in_one_lookup() {
+    let records: Vec<_> = (0..20).map(|number| record(number, 0, 7, &format!("gone{number}"))).collect();
+    let (asked, mut questions) = tokio::sync::mpsc::channel(1_000);
+    let server = server(move |question, _| {
+        let _ = asked.try_send((kind(question), question.questions[0].qname.to_string()));
+        vec![honest(question, &records)]
+    })
+    .await;
+    let node = node(&Authority::generate("edge").unwrap(), "n1", Some(server));
+    node.start().await.unwrap();
+    let mut hosts = BTreeSet::new();
+    while let Some((kind, name)) = questions.recv().await {
+        if kind != TYPE::SRV {
+            hosts.insert(name);
+        } else if !hosts.is_empty() {
+            break; // the next lookup begins
+        }
+    }
+    assert_eq!(hosts.len(), 20);
+}
+
+#[tokio::test]
 async fn a_node_joins_through_the_service_that_its_seed_names() {
     let authority = Authority::generate("edge").unwrap();
     let first = node(&authority, "n1", None);
@@ -287,7 +310,7 @@ mod slow {
     async fn a_server_that_fails_is_followed_by_the_next() {
         let dead = server(|_, _| Vec::new()).await;
         let good = server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
-        let found = Resolver::new(&[dead, good]).service(SERVICE).await.unwrap();
+        let found = Resolver::new(&[dead, good]).service(SERVICE, HOSTS_MAX).await.unwrap();
         assert_eq!(found, [addresses(1..=1, 7)]);
     }
 
