@@ -1,7 +1,7 @@
 //! Congestion control: Cubic, with a limit on the queue that it builds.
 //!
 //! Cubic sends faster until a packet is lost. A router that holds 1,000 packets at 256 kbit/s loses none before its queue
-//! is 45 s long, and every ping and order waits in that queue. So once a round trip shows `QUEUE_MAX`, the window follows
+//! is 45 s long, and every ping and order waits in that queue. So once a round trip shows `QUEUE_NOTICED`, the window follows
 //! the rate at which acks arrive. On a path with a shorter queue, Cubic alone decides.
 
 use std::{
@@ -17,6 +17,8 @@ use crate::{net::path::AckHistory, util::clock};
 
 /// The queue that a transfer may build. A shorter one would yield to other programs' TCP on ordinary routers.
 const QUEUE_MAX: Duration = Duration::from_millis(200);
+/// The added delay at which the limit begins. A change of route between continents adds less, and must not shrink the window.
+const QUEUE_NOTICED: Duration = Duration::from_millis(320);
 /// The smallest window, in packets. quinn leaves one unused, and a peer delays its ack until it has two.
 const PACKETS_MIN: u64 = 3;
 /// A delay that the smallest window has not removed in this time is due to a longer route, or to other traffic.
@@ -148,10 +150,14 @@ impl WindowLimit {
         let WindowSample { now, acked, rtt, app_limited } = sample;
         let base = self.base.map_or(rtt, |base| base.min(rtt));
         self.base = Some(base);
+        // A sender that leaves its window unused has not built the queue.
+        if self.bytes.is_none() && (app_limited || rtt <= base + QUEUE_NOTICED) {
+            return;
+        }
         let target = base + QUEUE_MAX;
         if rtt <= target {
             self.at_minimum = None;
-            if self.bytes.is_none() || app_limited {
+            if app_limited {
                 return;
             }
         }
@@ -201,6 +207,17 @@ mod tests {
         assert_eq!(settle(&mut limit, 300, 10_000), (300, OF_CUBIC));
         assert_eq!(settle(&mut limit, 300, 32), (500, 16_000));
         assert_eq!(settle(&mut limit, 300, 10_000), (300, OF_CUBIC));
+    }
+
+    #[test]
+    fn a_route_over_another_continent_leaves_the_window_to_cubic() {
+        let mut limit = WindowLimit::default();
+        settle(&mut limit, 1, 1_000_000);
+        let rtt = Duration::from_millis(300);
+        let sample =
+            WindowSample { now: clock::monotonic().into_std(), acked: OF_CUBIC, rtt, app_limited: false };
+        limit.adjust(sample, 3_600, OF_CUBIC);
+        assert_eq!(limit.bytes, None);
     }
 
     #[test]
