@@ -59,6 +59,7 @@ mod upgrade;
 mod vanished;
 mod view;
 mod waits;
+mod watchers;
 mod writes;
 
 use std::{
@@ -83,7 +84,6 @@ pub(crate) use self::operator::for_operator;
 use self::{
     background::BackgroundTasks,
     direct::Channels,
-    events::Watchers,
     identity_files::PolledFiles,
     identity_reload::Renewals,
     known_peers::KnownPeers,
@@ -95,19 +95,22 @@ use self::{
     state_file::{InitialState, ReadFault},
     transitions::Transitions,
     vanished::LastSeen,
+    watchers::Watchers,
 };
 pub(crate) use self::{
     bounded_queue::FEED_LEN_MAX,
-    events::{Listening, Publishable, Subscribers, TableInput},
+    events::{Listening, Publishable, Subscribers},
     keeper_duties::{DutyReply, KeeperDuties, KeeperDuty},
     running::Fallback,
     threads::Threads,
     transitions::Transition,
+    watchers::TableInput,
 };
 pub use self::{
     direct::{DirectMessage, DirectMessages},
-    events::{EventStream, StateStream, Subscription},
+    events::{EventStream, Subscription},
     view::{CloseInfo, Explanation, Started, Synced},
+    watchers::StateStream,
 };
 /// The core's types, for `Cluster` and the tables.
 pub(crate) use crate::proto::{Presence, Protocol as Core};
