@@ -138,6 +138,7 @@ mod dev;
 mod driver;
 mod identity;
 pub mod lb;
+mod map;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod net;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 use siphasher::sip::SipHasher13;
 
 use crate::driver::Presence;
+pub(crate) use crate::map::feed::Moment;
 use crate::{NodeId, NodeStatus};
 
 /// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets it. Such a node is
@@ -21,9 +22,6 @@ pub const ONLOOKER: (&str, &str) = ("lb", "none");
 pub(crate) fn has_tables(tags: &BTreeMap<String, String>) -> bool {
     tags.get(ONLOOKER.0).is_none_or(|value| value != ONLOOKER.1)
 }
-
-/// Time since the table was attached.
-pub(crate) type Moment = Duration;
 
 /// The grace period after a node is gone: its checks count until others replace them, drains wait for its connections,
 /// and a node that may itself be isolated treats it as alive.

@@ -89,14 +89,12 @@ mod pool;
 pub(crate) mod registers;
 #[cfg(all(feature = "control", unix))]
 pub(crate) mod roll_claim;
-mod sharded;
 mod small_map;
 pub(crate) mod steering;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 pub(crate) mod value;
-pub(crate) mod views;
 
 pub use self::{
     backends::{Backend, BackendLabels, Backends},

@@ -23,7 +23,7 @@ const VOCABULARY: [&str; 2] = ["types", "util"];
 
 /// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`. A module that is listed
 /// itself has rules of its own.
-const MAY_USE: [(&str, &[&str]); 21] = [
+const MAY_USE: [(&str, &[&str]); 22] = [
     ("util", &[]),
     ("types", &["wire::limits"]), // the bounds of a value
     ("wire", &[]),
@@ -34,15 +34,16 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("driver", &["proto", "net", "wire", "config", "identity", "statistics", "metrics"]),
     ("metrics", &["proto", "statistics"]),
     ("statistics", &["driver", "proto", "net", "config", "identity"]),
-    ("cluster", &["driver", "config", "identity", "statistics", "wire::limits"]),
+    ("map", &["driver", "wire::limits"]),
+    ("cluster", &["driver", "map", "config", "identity", "statistics", "wire::limits"]),
     ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
     ("cluster::doctor", &["config", "identity", "net::reach", "driver::enrolment"]), // what a start would find, without starting
     ("cluster::state", &["driver", "wire::limits", "lb::value"]),                    // what tables can read
-    ("lb", &["cluster", "driver", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
-    ("control", &["cluster", "driver", "lb", "config"]), // asks a cluster and its tables, and orders
+    ("lb", &["cluster", "driver", "map", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
+    ("control", &["cluster", "driver", "lb", "config"]),   // asks a cluster and its tables, and orders
     ("testing", &["cluster", "config", "identity", "net"]),
     ("dev", &[]),
-    ("dev::sim", &["proto", "wire", "lb"]), // its tests drive tables
+    ("dev::sim", &["proto", "wire", "lb", "map::views"]), // its tests drive tables
     ("dev::fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
     ("dev::bench", &["proto", "net", "wire", "identity"]),
 ];

@@ -27,7 +27,7 @@ type Measure = fn(&[&Source]) -> Vec<String>;
 
 const MEASURES: [(&str, Measure, usize); 9] = [
     ("import circles", import_circles, 0),
-    ("entries in `src`", |sources| entries("src/", sources), 17),
+    ("entries in `src`", |sources| entries("src/", sources), 18),
     ("entries in `src/proto`", |sources| entries("src/proto/", sources), 22),
     ("methods of `Protocol`", methods_of_protocol, 300),
     ("direct calls upwards among the core's rooms", upward_calls, 0),

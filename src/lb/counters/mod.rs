@@ -12,7 +12,8 @@ use super::live_nodes::{Live, Moment};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, TableLogic};
-use super::{Change, ChangeStream, check, views::Views};
+use super::{Change, ChangeStream, check};
+use crate::map::views::Views;
 use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, util::sync::DeferredLogs};
 
 /// One node's part of a counter.

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::CounterPart;
-use crate::lb::{live_nodes::Moment, sharded::Sharded};
+use crate::lb::live_nodes::Moment;
+use crate::map::sharded::Sharded;
 use crate::util::sync::lock;
 
 /// Buckets per window. The window slides, and changes are shared, once per bucket.

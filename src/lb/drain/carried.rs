@@ -7,7 +7,7 @@ use std::sync::{Arc, RwLock};
 
 use super::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
 use super::program::ProgramLoad;
-use crate::lb::views::Views;
+use crate::map::views::Views;
 use crate::util::sync::{read, write};
 
 /// The name under which the embedding program is listed among the balancers.

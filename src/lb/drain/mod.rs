@@ -29,8 +29,9 @@ pub(super) use self::{
     program::Count,
 };
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, check, live_nodes::ABSENCE, views::Views};
+use super::{Change, ChangeStream, check, live_nodes::ABSENCE};
 use crate::driver::{Core, Driver};
+use crate::map::views::Views;
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};
 
 /// The least time that is left to a repeated order.

@@ -15,7 +15,7 @@ use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
 use crate::lb::table::{Changes, TableLogic};
-use crate::lb::views::Views;
+use crate::map::views::Views;
 use crate::wire::limits;
 use crate::{NodeId, StateChange, StateType, SyncableState};
 

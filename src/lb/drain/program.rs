@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
-use crate::lb::{failures::Failures, views::Views};
+use crate::lb::failures::Failures;
+use crate::map::views::Views;
 use crate::util::sync::lock;
 
 /// The most targets that are remembered as seen. A program that has seen more may use any.

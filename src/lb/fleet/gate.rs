@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use hashbrown::HashTable;
 
-use crate::lb::sharded::Sharded;
+use crate::map::sharded::Sharded;
 use crate::util::{clock, sync::lock};
 
 #[derive(Clone, Copy)]

@@ -16,12 +16,12 @@ use crate::lb::drain::Locals;
 use crate::lb::health::{HealthLogic, Judge, is_service};
 use crate::lb::pool::roster::{PoolStanding, Rosters};
 use crate::lb::steering::{Fact, Steered, Steering, SteeringRules};
-use crate::lb::table::{AttachedTable, ROOM, TableHandle};
-use crate::lb::views::Views;
+use crate::lb::table::{AttachedTable, TableHandle};
 use crate::lb::{
     Backend, Backends, Change, CircuitBreakers, CircuitState, CircuitView, DrainState, DrainView, Drains,
     HealthStatus, HealthTable, HealthView, Hold,
 };
+use crate::map::{feed::ROOM, views::Views};
 use crate::util::clock;
 use crate::util::sync::{lock, read, write};
 

@@ -7,9 +7,10 @@ use std::{sync::Arc, time::Duration};
 use super::judge::{Judge, is_present};
 use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView};
 use crate::lb::live_nodes::{ABSENCE, Live, Moment, Sight, chosen, rank};
+use crate::lb::observations::Observations;
 use crate::lb::registers::{Register, TableWrite};
 use crate::lb::table::{Changes, TableLogic};
-use crate::lb::{observations::Observations, views::Views};
+use crate::map::views::Views;
 use crate::{NodeId, StateChange, StateType};
 
 /// How long a node waits for reports on a target from nodes of higher rank, before it concludes that they do not have

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion};
 use crate::StateType;
 use crate::lb::live_nodes::{Live, LiveNode};
+use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
-use crate::lb::{observations::ViewRule, views::Views};
+use crate::map::views::Views;
 use crate::util::sync::{DeferredLogs, guarded};
 
 /// The health rules, with the counts needed for failing open.

@@ -36,7 +36,8 @@ pub use self::{
 };
 use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
-use super::{HealthStatus, IpNetwork, registers::TableWrite, views::Views};
+use super::{HealthStatus, IpNetwork, registers::TableWrite};
+use crate::map::views::Views;
 use crate::{StateChange, StateType};
 
 /// The type of the records that let a removal cross the floor. A tombstone has no room for that flag.

@@ -6,13 +6,13 @@ use std::{
 };
 
 use super::{BACKENDS, tables::Tables};
+use crate::map::views::Views;
 use crate::{
     lb::{
         FloorRules, MinReady, PoolMember,
         live_nodes::Moment,
         steering::{Fact, Memory, Pools, Steered, Steering, SteeringRules},
         table::{Changes, TableLogic as _},
-        views::Views,
     },
     util::sync::lock,
 };

@@ -33,7 +33,7 @@ impl<V> Views<V> {
     }
 
     /// Returns a key's view, which `make` creates if there is none. No removal comes between finding it and `touch`.
-    pub(super) fn get_or(
+    pub(crate) fn get_or(
         &self,
         key: &str,
         make: impl FnOnce(Arc<str>) -> V,
@@ -52,7 +52,7 @@ impl<V> Views<V> {
     }
 
     /// Removes a key's view if it is obsolete. The hook is not called.
-    pub(super) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
+    pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
         let mut shard = write(self.shards.of(key));
         if shard.get(key).is_some_and(|view| is_obsolete(view)) {
             shard.remove(key);
@@ -60,14 +60,14 @@ impl<V> Views<V> {
     }
 
     /// Removes the views that are not to be kept. The hook is not called.
-    pub(super) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
         for shard in self.shards.all() {
             write(shard).retain(|_, view| keep(view));
         }
     }
 
     /// Replaces a key's view or removes it, and returns the old one.
-    pub(super) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) -> Option<Arc<V>> {
+    pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) -> Option<Arc<V>> {
         let old = match view {
             Some(view) => write(self.shards.of(key)).insert(Arc::clone(key), Arc::clone(view)),
             None => write(self.shards.of(key)).remove(key),
@@ -91,7 +91,7 @@ impl<V> Views<V> {
         all
     }
 
-    pub(super) fn all_cloned(&self) -> BTreeMap<String, V>
+    pub(crate) fn all_cloned(&self) -> BTreeMap<String, V>
     where
         V: Clone,
     {

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 /// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads, and is cheap to copy.
 const SHARDS: usize = 256;
 
-pub(super) struct Sharded<T> {
+pub(crate) struct Sharded<T> {
     shards: Vec<T>,
     hasher: RandomState,
 }
@@ -18,17 +18,17 @@ impl<T: Default> Default for Sharded<T> {
 
 impl<T> Sharded<T> {
     /// A key's hash and its shard.
-    pub(super) fn place(&self, key: &str) -> (u64, &T) {
+    pub(crate) fn place(&self, key: &str) -> (u64, &T) {
         let hash = self.hasher.hash_one(key);
         // A hash table within the shard uses the highest and the lowest bits.
         (hash, &self.shards[(hash >> 32) as usize % SHARDS])
     }
 
-    pub(super) fn of(&self, key: &str) -> &T {
+    pub(crate) fn of(&self, key: &str) -> &T {
         self.place(key).1
     }
 
-    pub(super) fn all(&self) -> &[T] {
+    pub(crate) fn all(&self) -> &[T] {
         &self.shards
     }
 }
