@@ -8,9 +8,7 @@ use serde::Serialize;
 use super::{Cluster, check_type};
 use crate::{
     Error, Holders, Options, Spread, StateStream, StateType, SyncableState, Value, WriteOptions,
-    driver::{Core, FEED_LEN_MAX},
-    lb::value,
-    wire::limits,
+    driver::Core, lb::value, wire::limits,
 };
 
 /// Shared state.
@@ -363,9 +361,12 @@ impl Cluster {
     /// value that it has when its page is read; one that disappears may appear only as `Removed` or `Expired`. Folding
     /// the stream gives the same result as [`states`](Self::states).
     ///
-    /// Up to 1,024 changes are buffered. A slower reader gets `Lagged` and should call `watch` again. The stream lasts
-    /// across restarts, and ends when the last handle is dropped. Each restart yields all records again, and after its
-    /// sync a `Removed` for each record that has vanished meanwhile.
+    /// While 1,024 changes wait, further ones are merged by key. A slow reader then skips versions, but still gets the
+    /// newest state of each key, removals included. Once it has caught up, `Lagged` says how many changes it has skipped.
+    /// Its copy is right at that point, so it should just read on. A stream that nobody reads can grow to a copy of the type.
+    ///
+    /// The stream lasts across restarts, and ends when the last handle is dropped. Each restart yields all records again,
+    /// and after its sync a `Removed` for each record that has vanished meanwhile.
     ///
     /// # Examples
     /// ```
@@ -392,7 +393,7 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn watch(&self, state_type: &StateType) -> StateStream {
-        self.driver().watch(state_type, FEED_LEN_MAX)
+        self.driver().watch(state_type)
     }
 
     /// Turns the sharing of `HEALTH`, `CIRCUIT_BREAKER`, `DRAIN` or `CONNTRACK` on or off, like the `sync-*` settings.

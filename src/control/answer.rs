@@ -423,7 +423,8 @@ async fn watch(
     let cluster = service.cluster();
     let state_types = state_type.map(|name| all_named(cluster, name)).unwrap_or_default();
     let mut events = if nodes || state_types.is_empty() { vec![cluster.events()] } else { Vec::new() };
-    let mut changes: Vec<_> = state_types.iter().map(|state_type| cluster.watch(state_type)).collect();
+    let mut changes: Vec<_> =
+        state_types.iter().map(|state_type| cluster.driver().watch_for_client(state_type)).collect();
     loop {
         let line = tokio::select! {
             (_, event) = next(&mut events) => {
@@ -434,7 +435,7 @@ async fn watch(
             }
             (of, change) = next(&mut changes) => {
                 if let StateChange::Lagged { .. } = &change {
-                    changes[of] = cluster.watch(&state_types[of]); // replays all current records
+                    changes[of] = cluster.driver().watch_for_client(&state_types[of]); // replays all current records
                 }
                 item(&of_change(&change))
             }

@@ -54,7 +54,8 @@ impl<T> BoundedQueue<T> {
         Self { capacity, state: Mutex::new(state), arrived: Condvar::new(), longest: Peak::default() }
     }
 
-    pub(super) fn push(&self, item: T) {
+    #[cfg(test)]
+    fn push(&self, item: T) {
         self.push_as(Rank::Usual, item);
     }
 
@@ -116,7 +117,8 @@ impl<T> BoundedQueue<T> {
         drop(thrown); // user code may run in a drop: not under the lock
     }
 
-    pub(super) fn drain(&self) -> Vec<Item<T>> {
+    #[cfg(test)]
+    fn drain(&self) -> Vec<Item<T>> {
         let mut state = lock(&self.state);
         std::iter::from_fn(|| state.pop()).collect()
     }

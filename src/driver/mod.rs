@@ -18,6 +18,7 @@ mod advertise;
 mod background;
 mod bounded_queue;
 mod certificate_expiry;
+mod change_queue;
 pub(crate) mod core_clock;
 mod crypto;
 mod direct;
@@ -83,6 +84,8 @@ pub(crate) use self::direct::Work;
 pub(crate) use self::operator::for_operator;
 use self::{
     background::BackgroundTasks,
+    bounded_queue::FEED_LEN_MAX,
+    change_queue::ChangeReader,
     direct::Channels,
     identity_files::PolledFiles,
     identity_reload::Renewals,
@@ -98,13 +101,12 @@ use self::{
     watchers::Watchers,
 };
 pub(crate) use self::{
-    bounded_queue::FEED_LEN_MAX,
+    change_queue::TableInput,
     events::{Listening, Publishable, Subscribers},
     keeper_duties::{DutyReply, KeeperDuties, KeeperDuty},
     running::Fallback,
     threads::Threads,
     transitions::Transition,
-    watchers::TableInput,
 };
 pub use self::{
     direct::{DirectMessage, DirectMessages},
@@ -750,13 +752,19 @@ impl Driver {
         lock(&self.tables).retain(|state_type| !types.contains(state_type));
     }
 
-    pub(crate) fn watch(self: &Arc<Self>, state_type: &StateType, room: usize) -> StateStream {
-        StateStream::new(self, state_type, room, false)
+    pub(crate) fn watch(self: &Arc<Self>, state_type: &StateType) -> StateStream {
+        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Program)
+    }
+
+    /// Watches a type for a client that discards its copy after `Lagged`.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
+        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Client)
     }
 
     /// Watches a type for a table, which also receives the records of dead nodes.
     pub(crate) fn watch_for_table(self: &Arc<Self>, state_type: &StateType, room: usize) -> StateStream {
-        StateStream::new(self, state_type, room, true)
+        StateStream::new(self, state_type, room, ChangeReader::Feed)
     }
 
     pub(crate) fn register_provider(

@@ -4,7 +4,7 @@
 //! leaves no tombstone, and a tombstone removes nothing from an empty store. So the driver remembers the last records of
 //! these readers, and compares them with the store after the next sync.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering::SeqCst};
 
 use crate::{
     NodeId, StateChange, StateType, SyncableState, driver::Driver, proto::Protocol, util::sync::lock,
@@ -59,6 +59,7 @@ impl Driver {
                 next = rest;
             }
         }
+        self.watchers.have_old_records.store(self.has_records_to_compare(), SeqCst);
     }
 
     pub(super) fn has_records_to_compare(&self) -> bool {
@@ -78,6 +79,7 @@ impl Driver {
                 self.watchers.publish_to_streams(&StateChange::Removed { old });
             }
         }
+        self.watchers.have_old_records.store(is_full, SeqCst);
         is_full
     }
 }

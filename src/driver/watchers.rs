@@ -5,45 +5,26 @@ use std::{
     fmt,
     pin::Pin,
     sync::{
-        Arc, RwLock, Weak,
+        Arc, Mutex, RwLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     task::{Context, Poll, ready},
 };
 
 use futures_core::Stream;
-use tokio::sync::mpsc;
 
 use crate::{
-    StateChange, StateType,
+    StateChange, StateType, SyncableState,
     driver::{
         Driver,
-        bounded_queue::{BoundedQueue, Item, Rank},
+        change_queue::{ChangeQueue, ChangeReader, TableInput},
     },
-    util::sync::{read, write},
+    proto::{Protocol, store::PAGE},
+    util::sync::{lock, read, write},
 };
 
-/// An input to a table. Inputs arrive in the order in which they happened.
-#[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all are records, and a box for each would be an allocation"
-)]
-pub(crate) enum TableInput {
-    /// A record change and, for types that are hidden when their source dies, the epoch of the write.
-    Record(StateChange, u64),
-    /// The members have changed, or the node has begun to serve from saved state.
-    Members,
-    /// The first sync with the peers is complete.
-    Synced,
-    /// The node has started or stopped, or a type was switched off or on.
-    Reset,
-    /// A barrier: the table drops it once it has applied all earlier inputs.
-    Mark(mpsc::Sender<()>),
-}
-
 struct Watcher {
-    queue: Arc<BoundedQueue<TableInput>>,
+    queue: Arc<Mutex<ChangeQueue>>,
     /// Tables also receive the records of dead nodes, and inputs other than records.
     by_table: bool,
 }
@@ -54,6 +35,8 @@ pub(crate) struct Watchers {
     queues: RwLock<BTreeMap<(StateType, u64), Watcher>>,
     last_id: AtomicU64,
     closed: AtomicBool,
+    /// Readers may have records of an earlier run that have not been compared with the store.
+    pub(super) have_old_records: AtomicBool,
 }
 
 impl Watchers {
@@ -87,7 +70,7 @@ impl Watchers {
         let Some(state_type) = change.record().map(|record| &record.state_type) else { return };
         let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
         for (_, watcher) in queues.range(all).filter(|(_, watcher)| hears(state_type, watcher)) {
-            watcher.queue.push(TableInput::Record(change.clone(), epoch));
+            lock(&watcher.queue).push_change(change, epoch, self.have_old_records.load(SeqCst));
         }
     }
 
@@ -98,7 +81,7 @@ impl Watchers {
     pub(crate) fn notify_tables_of(&self, news: &TableInput, is_meant: impl Fn(&StateType) -> bool) {
         let queues = read(&self.queues);
         for (_, watcher) in queues.iter().filter(|((of, _), watcher)| watcher.by_table && is_meant(of)) {
-            watcher.queue.push_as(Rank::Vital, news.clone());
+            lock(&watcher.queue).push(news.clone());
         }
     }
 
@@ -110,18 +93,18 @@ impl Watchers {
     /// Each watcher's queue length, and its peak since the last call.
     #[cfg(feature = "metrics")]
     pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
-        read(&self.queues).values().map(|watcher| watcher.queue.waiting()).collect()
+        read(&self.queues).values().map(|watcher| lock(&watcher.queue).take_lengths()).collect()
     }
 
     fn add(
         &self,
         state_type: &StateType,
         capacity: usize,
-        by_table: bool,
-    ) -> (u64, Arc<BoundedQueue<TableInput>>) {
+        reader: ChangeReader,
+    ) -> (u64, Arc<Mutex<ChangeQueue>>) {
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
-        let queue = Arc::new(BoundedQueue::with_capacity(capacity));
-        let watcher = Watcher { queue: Arc::clone(&queue), by_table };
+        let queue = Arc::new(Mutex::new(ChangeQueue::new(reader, capacity)));
+        let watcher = Watcher { queue: Arc::clone(&queue), by_table: reader == ChangeReader::Feed };
         write(&self.queues).insert((state_type.clone(), id), watcher);
         if self.closed.load(SeqCst) {
             self.close();
@@ -133,7 +116,7 @@ impl Watchers {
         self.closed.store(true, SeqCst);
         let queues = std::mem::take(&mut *write(&self.queues));
         for watcher in queues.values() {
-            watcher.queue.close();
+            lock(&watcher.queue).close();
         }
     }
 }
@@ -145,7 +128,7 @@ pub struct StateStream {
     driver: Weak<Driver>,
     watchers: Arc<Watchers>,
     key: (StateType, u64),
-    queue: Arc<BoundedQueue<TableInput>>,
+    queue: Arc<Mutex<ChangeQueue>>,
     by_table: bool,
     /// The start of the next page of existing records; `None` after the last.
     next_page: Option<u32>,
@@ -154,15 +137,20 @@ pub struct StateStream {
 }
 
 impl StateStream {
-    pub(super) fn new(driver: &Arc<Driver>, state_type: &StateType, capacity: usize, by_table: bool) -> Self {
+    pub(super) fn new(
+        driver: &Arc<Driver>,
+        state_type: &StateType,
+        capacity: usize,
+        reader: ChangeReader,
+    ) -> Self {
         let watchers = Arc::clone(&driver.watchers);
-        let (id, queue) = watchers.add(state_type, capacity, by_table);
+        let (id, queue) = watchers.add(state_type, capacity, reader);
         let mut stream = Self {
             driver: Arc::downgrade(driver),
             watchers,
             key: (state_type.clone(), id),
             queue,
-            by_table,
+            by_table: reader == ChangeReader::Feed,
             next_page: Some(0),
             ready: VecDeque::new(),
         };
@@ -192,28 +180,30 @@ impl StateStream {
     fn read_page(&mut self) {
         let Some(first) = self.next_page.take() else { return };
         let Some(driver) = self.driver.upgrade() else { return };
-        let queue = &self.queue;
-        let ready = &mut self.ready;
-        let state_type = &self.key.0;
-        let next = driver.read(|protocol| {
-            // Under the core's lock, so that no change falls between the queue and the page.
-            ready.extend(queue.drain().into_iter().map(into_news).filter(|news| match news {
-                TableInput::Record(StateChange::Put { new, .. }, _) => {
-                    protocol.place_of(new).is_none_or(|place| place < first)
-                }
-                _ => true,
-            }));
-            let (page, next) = if self.by_table {
-                protocol.stored_from(state_type, first)
-            } else {
-                let (page, next) = protocol.states_from(state_type, first);
-                (page.into_iter().map(|record| (record, 0)).collect(), next)
-            };
-            let put = |(new, epoch)| TableInput::Record(StateChange::Put { new, old: None }, epoch);
-            ready.extend(page.into_iter().map(put));
-            next
+        // Under one lock of the core, so that no change falls between the queue and the page.
+        let read = driver.read(|core| {
+            let earlier = lock(&self.queue).take_all();
+            (earlier, self.page_at(core, first))
         });
-        self.next_page = next.flatten();
+        let Some((earlier, (page, next))) = read else { return };
+        let mut earlier = earlier.peekable();
+        while earlier.peek().is_some() {
+            let mut slice: Vec<_> = earlier.by_ref().take(PAGE as usize).collect();
+            driver.read(|core| slice.retain(|news| !is_covered(core, news, first)));
+            self.ready.extend(slice);
+        }
+        let put = |(new, epoch)| TableInput::Record(StateChange::Put { new, old: None }, epoch);
+        self.ready.extend(page.into_iter().map(put));
+        self.next_page = next;
+    }
+
+    /// A page of records with their epochs, and the start of the next.
+    fn page_at(&self, core: &Protocol, first: u32) -> (Vec<(SyncableState, u64)>, Option<u32>) {
+        if self.by_table {
+            return core.stored_from(&self.key.0, first);
+        }
+        let (page, next) = core.states_from(&self.key.0, first);
+        (page.into_iter().map(|record| (record, 0)).collect(), next)
     }
 
     pub(crate) fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<Option<TableInput>> {
@@ -222,16 +212,15 @@ impl StateStream {
         }
         match self.ready.pop_front() {
             Some(news) => Poll::Ready(Some(news)),
-            None => self.queue.poll_next(cx).map(|item| item.map(into_news)),
+            None => lock(&self.queue).poll_next(cx),
         }
     }
 }
 
-fn into_news(item: Item<TableInput>) -> TableInput {
-    match item {
-        Item::Next(news) => news,
-        Item::Lagged(missed) => TableInput::Record(StateChange::Lagged { missed }, 0),
-    }
+/// Whether an input is the put of a record that lies in a page from `first` on.
+fn is_covered(core: &Protocol, news: &TableInput, first: u32) -> bool {
+    let TableInput::Record(StateChange::Put { new, .. }, _) = news else { return false };
+    core.place_of(new).is_some_and(|place| place >= first)
 }
 
 impl Stream for StateStream {
@@ -251,7 +240,6 @@ impl Stream for StateStream {
 impl Drop for StateStream {
     fn drop(&mut self) {
         write(&self.watchers.queues).remove(&self.key);
-        self.queue.abandon();
     }
 }
 
@@ -266,12 +254,11 @@ mod tests {
     use futures_util::{FutureExt, StreamExt};
 
     use super::*;
-    use crate::driver::FEED_LEN_MAX;
 
     #[test]
     fn a_dropped_stream_is_forgotten() {
         let driver = Driver::new(crate::Config::default()).unwrap();
-        drop(driver.watch(&StateType::HEALTH, FEED_LEN_MAX));
+        drop(driver.watch(&StateType::HEALTH));
         assert!(read(&driver.watchers.queues).is_empty());
     }
 
@@ -283,7 +270,7 @@ mod tests {
             let new = crate::SyncableState::new(state_type, "k", value, 1, crate::NodeId::new("a").unwrap());
             StateChange::Put { new, old: None }
         };
-        let mut stream = driver.watch(&StateType::from("b"), FEED_LEN_MAX);
+        let mut stream = driver.watch(&StateType::from("b"));
         for state_type in ["a", "b", "c"] {
             driver.watchers.publish(&put(state_type));
         }

@@ -457,9 +457,10 @@ pub enum StateChange {
         /// The expired record.
         old: SyncableState,
     },
-    /// The reader was too slow, and changes were dropped. Call [`states`](crate::Cluster::states) or watch again.
+    /// The reader was too slow for every change, and got only the newest of some keys. A copy that it keeps is right, so it
+    /// should read on. A reader that starts a new watch instead must clear its copy first.
     Lagged {
-        /// The number of dropped changes.
+        /// The number of skipped changes.
         missed: u64,
     },
 }
