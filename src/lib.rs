@@ -166,6 +166,7 @@ pub use self::{
     types::{
         error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
         event::{ClusterEvent, EventData, EventKind},
+        members::{LiveMember, Membership},
         node::{ClusterView, NodeId, NodeInfo, NodeStatus, Status},
         provider::SeedSource,
     },

@@ -13,9 +13,9 @@ use std::{
 };
 
 use crate::{
-    ClusterEvent, ClusterView, Config, ConfigFault, Error, EventStream, Explanation, Identity, NodeId,
-    NodeInfo, NodeStatus, SeedSource, Started, StateProvider, StateType, Stats, Status, Subscription, Synced,
-    Updated,
+    ClusterEvent, ClusterView, Config, ConfigFault, Error, EventStream, Explanation, Identity, Membership,
+    NodeId, NodeInfo, NodeStatus, SeedSource, Started, StateProvider, StateType, Stats, Status, Subscription,
+    Synced, Updated,
     config::Seed,
     driver::{Core, Driver},
     util::shown,
@@ -346,6 +346,18 @@ impl Cluster {
         self.driver().local_node()
     }
 
+    /// A snapshot of the alive and suspect members, this node included. It copies nothing, and never waits for the protocol.
+    ///
+    /// The snapshot changes before the event that reports the change. [`alive_nodes`](Self::alive_nodes),
+    /// [`cluster_size`](Self::cluster_size), [`is_alive`](Self::is_alive) and [`is_suspected`](Self::is_suspected) read it too.
+    ///
+    /// # Examples
+    /// See [`Membership`].
+    #[must_use]
+    pub fn members(&self) -> Membership {
+        self.driver().members()
+    }
+
     /// Every known node; dead and left ones until they are forgotten.
     #[must_use]
     pub fn all_nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
@@ -355,13 +367,15 @@ impl Cluster {
     /// The nodes believed alive, this one included. Suspected ones are not among them.
     #[must_use]
     pub fn alive_nodes(&self) -> BTreeSet<NodeId> {
-        self.read(Core::alive)
+        self.members().alive().map(|member| member.node_id.clone()).collect()
     }
 
     /// The alive nodes in one zone ([`Config::zone`]).
     #[must_use]
     pub fn alive_nodes_in(&self, zone: &str) -> BTreeSet<NodeId> {
-        self.read(|protocol| protocol.alive_in(zone))
+        let members = self.members();
+        let there = members.alive().filter(|member| member.zone.as_deref() == Some(zone));
+        there.map(|member| member.node_id.clone()).collect()
     }
 
     /// Whether this node is connected to its cluster or cut off from most of it. While isolated, a program can keep
@@ -383,7 +397,7 @@ impl Cluster {
     /// How many nodes are believed alive, this one included.
     #[must_use]
     pub fn cluster_size(&self) -> usize {
-        self.read(|protocol| protocol.alive().len())
+        self.members().alive().count()
     }
 
     /// Whether a node is known and believed alive.
@@ -401,7 +415,7 @@ impl Cluster {
     /// Whether a node has been declared dead. A node that left is not dead.
     #[must_use]
     pub fn is_dead(&self, node: &NodeId) -> bool {
-        self.has_status(node, NodeStatus::Dead)
+        self.read(|protocol| protocol.node(node).is_some_and(|node| node.status == NodeStatus::Dead))
     }
 
     /// Explains a node's status. Returns `None` for an unknown node.
@@ -442,7 +456,7 @@ impl Cluster {
     }
 
     fn has_status(&self, node: &NodeId, status: NodeStatus) -> bool {
-        self.read(|protocol| protocol.node(node).is_some_and(|node| node.status == status))
+        self.members().get(node).is_some_and(|member| member.status == status)
     }
 
     fn read<R: Default>(&self, read: impl FnOnce(&Core) -> R) -> R {

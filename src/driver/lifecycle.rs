@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
-use crate::{Status, driver::running::Running, util::sync::lock};
+use crate::{Membership, Status, driver::running::Running, types::members::LiveMembers, util::sync::lock};
 
 #[derive(Default)]
 pub(super) struct Lifecycle {
@@ -16,6 +16,8 @@ pub(super) struct Lifecycle {
     progress: watch::Sender<(u64, Status)>,
     /// True from a completed hand-over until the next start.
     is_handed_over: watch::Sender<bool>,
+    /// The members of the run that answers reads, or none.
+    members: watch::Sender<LiveMembers>,
 }
 
 #[derive(Default)]
@@ -26,11 +28,17 @@ struct Stage {
     /// A call of `end` is closing the run.
     ending: bool,
     hand_over: HandOver,
+    members: LiveMembers,
 }
 
 impl Stage {
     fn is(&self, run_id: u64, status: Status) -> bool {
         self.run_id == run_id && self.status == status && !self.ending
+    }
+
+    fn readable(&self) -> Option<&Arc<Running>> {
+        let is_readable = self.status == Status::Running || self.hand_over != HandOver::None;
+        self.run.as_ref().filter(|_| is_readable)
     }
 }
 
@@ -117,6 +125,7 @@ impl Lifecycle {
         }
         stage.ending = true;
         let run = stage.run.take();
+        self.publish_members(&stage);
         drop(stage);
         if let Some(run) = &run {
             close(run);
@@ -136,7 +145,29 @@ impl Lifecycle {
         };
         debug_assert!(is_allowed, "{:?} to {next:?}", stage.status);
         stage.status = next;
+        self.publish_members(stage);
         self.progress.send_replace((stage.run_id, next));
+    }
+
+    /// Replaces a run's members with a function of the previous ones.
+    pub(super) fn update_members(&self, run_id: u64, update: impl FnOnce(&LiveMembers) -> LiveMembers) {
+        let mut stage = lock(&self.stage);
+        if stage.run_id == run_id {
+            stage.members = update(&stage.members);
+            self.publish_members(&stage);
+        }
+    }
+
+    fn publish_members(&self, stage: &Stage) {
+        let members = stage.readable().map(|_| Arc::clone(&stage.members)).unwrap_or_default();
+        let has_changed = *self.members.borrow() != members;
+        if has_changed {
+            self.members.send_replace(members);
+        }
+    }
+
+    pub(super) fn members(&self) -> Membership {
+        Membership::new(self.members.subscribe())
     }
 
     pub(super) fn status(&self) -> Status {
@@ -159,9 +190,7 @@ impl Lifecycle {
 
     /// The run that answers reads, which it also does between a hand-over and the stop.
     pub(super) fn readable(&self) -> Option<Arc<Running>> {
-        let stage = lock(&self.stage);
-        let is_readable = stage.status == Status::Running || stage.hand_over != HandOver::None;
-        if is_readable { stage.run.clone() } else { None }
+        lock(&self.stage).readable().cloned()
     }
 
     /// Waits until the run is stopping or has ended.

@@ -117,8 +117,8 @@ pub use self::{
 /// The core's types, for `Cluster` and the tables.
 pub(crate) use crate::proto::{Presence, Protocol as Core};
 use crate::{
-    ClusterEvent, Config, Error, EventData, EventKind, Identity, NodeId, NodeInfo, NodeStatus, SeedSource,
-    StateChange, StateProvider, StateType, Status,
+    ClusterEvent, Config, Error, EventData, EventKind, Identity, Membership, NodeId, NodeInfo, NodeStatus,
+    SeedSource, StateChange, StateProvider, StateType, Status,
     identity::Policy,
     proto::{
         self, Now, Protocol,
@@ -615,6 +615,10 @@ impl Driver {
     /// The id of the run that answers reads.
     pub(crate) fn run_id(&self) -> Option<u64> {
         self.lifecycle.readable().map(|run| run.run_id)
+    }
+
+    pub(crate) fn members(&self) -> Membership {
+        self.lifecycle.members()
     }
 
     /// The members whose tags match, each with the time of its last change; `None` if the node is not running.

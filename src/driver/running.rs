@@ -337,7 +337,9 @@ impl Running {
             let presence = core.protocol.presence_revision();
             if core.presence != presence {
                 core.presence = presence;
-                // Before the outputs, so that tables see a node revive before they see its records.
+                // Before the outputs, so that the snapshot has an event's change, and tables see a node revive before
+                // they see its records.
+                driver.lifecycle.update_members(self.run_id, |before| core.protocol.live_members(before));
                 driver.watchers.notify_tables(&TableInput::Members);
             }
             while let Some(output) = core.protocol.poll_output() {

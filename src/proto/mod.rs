@@ -73,6 +73,7 @@ use self::{
     store::StoreConfig,
     unknown_roots::UnknownRoots,
 };
+use crate::types::members::{LiveMember, LiveMembers};
 use crate::{EventData, EventKind, NodeId, NodeInfo, NodeStatus};
 
 // The vocabulary of all parts, which import it from here.
@@ -309,10 +310,14 @@ impl Protocol {
         alive.map(|(id, _)| id.clone()).collect()
     }
 
-    pub(crate) fn alive_in(&self, zone: &str) -> BTreeSet<NodeId> {
-        let alive = self.cx.members.iter().filter(|(_, member)| member.status == NodeStatus::Alive);
-        let there = alive.filter(|(_, member)| member.body.zone.as_deref() == Some(zone));
-        there.map(|(id, _)| id.clone()).collect()
+    /// The alive and suspect members. Those that have not changed are shared with `before`, an earlier result.
+    pub(crate) fn live_members(&self, before: &[Arc<LiveMember>]) -> LiveMembers {
+        let live = self.cx.members.iter().filter(|(_, member)| member.is_live());
+        live.map(|(id, member)| {
+            let place = before.binary_search_by(|earlier| earlier.node_id.cmp(id)).ok();
+            member.as_live(place.map(|place| &before[place]))
+        })
+        .collect()
     }
 
     pub(crate) fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {

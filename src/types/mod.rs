@@ -3,6 +3,7 @@
 pub(crate) mod error;
 pub(crate) mod event;
 pub(crate) mod grants;
+pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod provider;
 pub(crate) mod roles;

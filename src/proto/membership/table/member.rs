@@ -1,10 +1,11 @@
 //! One row of the member table: a member's claim, its status, and this node's own observations of it.
 
-use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use super::stored_claim::StoredClaim;
 use crate::proto::membership::detection::{round_trip::Rtt, suspicion::Suspicion};
 use crate::proto::{Time, crypto::ChainTerm, time::wall_time};
+use crate::types::members::{LiveMember, owner_hash};
 use crate::wire::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit, Span};
 use crate::{LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType};
 
@@ -233,6 +234,26 @@ impl Member {
             certificate_end: self.term.map(|term| wall_time(term.end_ms)),
             renew_by: self.term.map(|term| wall_time(term.renew_by_ms)),
         }
+    }
+
+    /// The member's row in a snapshot. That is `earlier` if it still holds, so that one change copies no other's tags.
+    pub(crate) fn as_live(&self, earlier: Option<&Arc<LiveMember>>) -> Arc<LiveMember> {
+        let ClaimBody { node_id, address, epoch, zone, tags, .. } = &self.body;
+        if let Some(row) = earlier
+            && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
+            && (&row.zone, &row.tags) == (zone, tags)
+        {
+            return Arc::clone(row);
+        }
+        Arc::new(LiveMember {
+            node_id: node_id.clone(),
+            address: *address,
+            epoch: *epoch,
+            status: self.status,
+            zone: zone.clone(),
+            tags: tags.clone(),
+            hash: owner_hash(node_id.as_str().as_bytes()),
+        })
     }
 
     /// Dead, or left without a signed claim. Such a member is dialled periodically and revives when heard.

@@ -1,0 +1,206 @@
+//! A snapshot of the live members, and the owner of a key among them.
+
+use std::{collections::BTreeMap, fmt, iter, net::SocketAddr, slice, sync::Arc};
+
+use siphasher::sip::SipHasher13;
+use tokio::sync::watch;
+
+use crate::{NodeId, NodeStatus};
+
+/// The key of the hash that names owners. Nodes of all releases must agree on it.
+const OWNER_KEY: &[u8; 16] = b"phalanx owner v1";
+
+/// The members in the order of their ids. Consecutive lists share the members that have not changed.
+pub(crate) type LiveMembers = Arc<[Arc<LiveMember>]>;
+
+/// A member that is alive or suspect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LiveMember {
+    /// The member's id.
+    pub node_id: NodeId,
+    /// Its advertised address.
+    pub address: SocketAddr,
+    /// Identifies its current run, and so changes when it restarts.
+    pub epoch: u64,
+    /// `Alive` or `Suspect`.
+    pub status: NodeStatus,
+    /// The zone that it claims.
+    pub zone: Option<String>,
+    /// Its metadata.
+    pub tags: BTreeMap<String, String>,
+    /// The `owner_hash` of its id.
+    pub(crate) hash: u64,
+}
+
+/// The alive and suspect members at one moment, this node included: see [`Cluster::members`](crate::Cluster::members).
+///
+/// A snapshot never changes, and clones are cheap.
+///
+/// # Examples
+/// ```
+/// # async fn follow(cluster: &phalanx::Cluster) {
+/// let mut members = cluster.members();
+/// loop {
+///     println!("{} members, and job-17 belongs to {:?}", members.len(), members.owner("job-17"));
+///     let Some(next) = members.changed().await else { break };
+///     members = next;
+/// }
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Membership {
+    members: LiveMembers,
+    latest: watch::Receiver<LiveMembers>,
+}
+
+impl Membership {
+    pub(crate) fn new(mut latest: watch::Receiver<LiveMembers>) -> Self {
+        let members = Arc::clone(&latest.borrow_and_update());
+        Self { members, latest }
+    }
+
+    /// The members, in the order of their ids.
+    #[must_use]
+    pub fn iter(&self) -> <&Self as IntoIterator>::IntoIter {
+        self.into_iter()
+    }
+
+    /// The member with this id, if it is alive or suspect.
+    #[must_use]
+    pub fn get(&self, node: &NodeId) -> Option<&LiveMember> {
+        let place = self.members.binary_search_by(|member| member.node_id.cmp(node)).ok()?;
+        Some(&self.members[place])
+    }
+
+    /// The number of members.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Whether there is no member, which means that the node is not running.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    /// The member that owns a key, by rendezvous hashing; `None` if there is no member.
+    ///
+    /// Nodes that see the same ids name the same owner, in every release and on every platform. A suspicion moves no key. A
+    /// node that joins takes an even share from the others, and only the keys of a departed node move.
+    ///
+    /// **An owner is no lock.** During a join, a death or a partition, two nodes can each take themselves for the owner.
+    #[must_use]
+    pub fn owner(&self, key: impl AsRef<[u8]>) -> Option<&NodeId> {
+        self.owner_where(key, |_| true)
+    }
+
+    /// Like [`owner`](Self::owner), among the members that are eligible. Use it if some members do not run your program, as
+    /// an operator's agent does not.
+    #[must_use]
+    pub fn owner_where(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut is_eligible: impl FnMut(&LiveMember) -> bool,
+    ) -> Option<&NodeId> {
+        let key = owner_hash(key.as_ref());
+        let eligible = self.iter().filter(|member| is_eligible(member));
+        eligible.max_by_key(|member| mix(member.hash.wrapping_add(key))).map(|member| &member.node_id)
+    }
+
+    /// Waits until the members have changed since this snapshot, and returns the latest one. Returns `None` once the last
+    /// handle of the cluster is dropped. Can be awaited on any executor.
+    pub async fn changed(&self) -> Option<Self> {
+        let mut latest = self.latest.clone();
+        latest.changed().await.ok()?;
+        Some(Self::new(latest))
+    }
+
+    pub(crate) fn alive(&self) -> impl Iterator<Item = &LiveMember> {
+        self.iter().filter(|member| member.status == NodeStatus::Alive)
+    }
+}
+
+impl<'a> IntoIterator for &'a Membership {
+    type Item = &'a LiveMember;
+    type IntoIter = iter::Map<slice::Iter<'a, Arc<LiveMember>>, fn(&Arc<LiveMember>) -> &LiveMember>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.members.iter().map(|member| member)
+    }
+}
+
+impl fmt::Debug for Membership {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter().map(|member| (&member.node_id, member.status))).finish()
+    }
+}
+
+pub(crate) fn owner_hash(bytes: &[u8]) -> u64 {
+    SipHasher13::new_with_key(OWNER_KEY).hash(bytes)
+}
+
+/// The finaliser of `SplitMix64`, so that a member costs two multiplications in place of a hash.
+const fn mix(mut bits: u64) -> u64 {
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(count: usize) -> Membership {
+        let members = (1..=count).map(|number| {
+            let node_id = NodeId::new(format!("lb-{number}")).unwrap();
+            Arc::new(LiveMember {
+                hash: owner_hash(node_id.as_str().as_bytes()),
+                node_id,
+                address: ([10, 0, 0, 1], 7946).into(),
+                epoch: 1,
+                status: NodeStatus::Alive,
+                zone: None,
+                tags: BTreeMap::new(),
+            })
+        });
+        Membership::new(watch::channel(members.collect()).1)
+    }
+
+    fn owners(members: &Membership, keys: usize) -> Vec<String> {
+        (0..keys).map(|job| members.owner(format!("job-{job}")).unwrap().to_string()).collect()
+    }
+
+    /// The expected owners were computed with the SipHash of `openssl mac`.
+    #[test]
+    fn the_owner_of_a_key_is_the_same_in_every_release() {
+        assert_eq!(
+            owners(&members(9), 12).join(" "),
+            "lb-3 lb-4 lb-5 lb-9 lb-3 lb-6 lb-8 lb-9 lb-2 lb-2 lb-1 lb-8"
+        );
+        assert_eq!(members(0).owner("job-0"), None);
+    }
+
+    #[test]
+    fn a_join_moves_an_even_share_of_the_keys_and_only_to_the_newcomer() {
+        let before = owners(&members(8), 18_000);
+        let after = owners(&members(9), 18_000);
+        assert!(before.iter().zip(&after).all(|(old, new)| old == new || new == "lb-9"));
+        for member in &members(9) {
+            let share = after.iter().filter(|owner| *owner == member.node_id.as_str()).count();
+            assert!((1_850..2_150).contains(&share), "{share}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_is_not_eligible_owns_nothing_and_moves_nothing() {
+        let (all, others) = (members(4), members(3));
+        for key in 0..=u8::MAX {
+            assert_eq!(
+                all.owner_where([key], |member| member.node_id.as_str() != "lb-4"),
+                others.owner([key])
+            );
+        }
+    }
+}
