@@ -387,7 +387,8 @@ impl SyncableState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "users build it")]
 pub struct Options {
-    /// The time to live, or `None` (the default) for no expiry. With zero, the record is sent and expires at once.
+    /// The time to live, or `None` (the default) for no expiry. With zero, the record is sent and expires at once: the
+    /// watchers and providers of the nodes that it reaches see it, but no repair brings it to the others.
     pub ttl: Option<Duration>,
     /// Sends the record ahead of others, through two relays for each range of nodes. Default: false.
     pub urgent: bool,

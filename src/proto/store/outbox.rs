@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use crate::StateType;
 use crate::proto::store::ranges::Ranges;
 
@@ -52,6 +54,8 @@ pub(super) struct Outbox {
     places: BTreeMap<StateType, BTreeMap<u32, (SendLane, u64)>>,
     last_order: u64,
     bytes: usize,
+    /// The values of writes with no time to live, by their keys in `order`. They expire before they are sent.
+    fleeting: BTreeMap<(SendLane, u64), Bytes>,
 }
 
 impl Outbox {
@@ -77,6 +81,9 @@ impl Outbox {
         let unused = (lane, 0);
         let at = places.entry(place).or_insert(unused);
         let before = if *at == unused { None } else { self.order.remove(at) };
+        if before.is_some() {
+            self.fleeting.remove(at);
+        }
         self.bytes += size;
         self.bytes -= before.as_ref().map_or(0, |before| before.size);
         let dirty = match before {
@@ -96,6 +103,13 @@ impl Outbox {
         self.order.insert(*at, dirty);
     }
 
+    /// Keeps the value of a slot's queued write, which has no time to live.
+    pub(super) fn keep_value(&mut self, state_type: &StateType, place: u32, value: Bytes) {
+        if let Some(at) = self.places.get(state_type).and_then(|places| places.get(&place)) {
+            self.fleeting.insert(*at, value);
+        }
+    }
+
     /// The number of the newest entry.
     pub(super) fn last(&self) -> u64 {
         self.last_order
@@ -113,19 +127,23 @@ impl Outbox {
         self.order.first_key_value().map(|((lane, _), _)| *lane)
     }
 
-    /// Pops the next entry, unless `wanted` names another type or lane.
-    pub(super) fn pop(&mut self, wanted: Option<(&StateType, SendLane)>) -> Option<(Dirty, SendLane)> {
+    /// Pops the next entry with its kept value, unless `wanted` names another type or lane.
+    pub(super) fn pop(
+        &mut self,
+        wanted: Option<(&StateType, SendLane)>,
+    ) -> Option<(Dirty, SendLane, Option<Bytes>)> {
         let next = self.order.first_entry()?;
         let lane = next.key().0;
         if wanted.is_some_and(|wanted| wanted != (&next.get().state_type, lane)) {
             return None;
         }
+        let value = self.fleeting.remove(next.key());
         let dirty = next.remove();
         if let Some(places) = self.places.get_mut(&dirty.state_type) {
             places.remove(&dirty.place);
         }
         self.bytes -= dirty.size;
-        Some((dirty, lane))
+        Some((dirty, lane, value))
     }
 
     pub(super) fn clear(&mut self) {
@@ -141,7 +159,7 @@ mod tests {
     fn waiting(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
         let mut outbox = outbox.clone();
         let dots = |of: Dirty| of.carried.iter().flat_map(|(lo, hi)| lo..=hi).chain([of.seq]).collect();
-        std::iter::from_fn(|| outbox.pop(None).map(|(of, _)| (of.place, dots(of)))).collect()
+        std::iter::from_fn(|| outbox.pop(None).map(|(of, ..)| (of.place, dots(of)))).collect()
     }
 
     #[test]

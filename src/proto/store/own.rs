@@ -71,6 +71,11 @@ impl Store {
         let record = self.own(version, now.wall_ms, fate, value);
         let state = record.to_state(state_type, key);
         self.write(state_type, key, record, options.urgent, effects);
+        if options.ttl.is_some_and(|ttl| ttl.is_zero())
+            && let Some(place) = self.place_of(state_type, key, &self.config.me)
+        {
+            self.outbox.keep_value(state_type, place, state.value.clone().into_bytes());
+        }
         state
     }
 
@@ -303,7 +308,7 @@ impl Store {
         let mut of: Option<(StateType, SendLane)> = None;
         let mut room = BytesMut::new();
         let mut carried = Ranges::default();
-        while let Some((dirty, lane)) = self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane))) {
+        while let Some((dirty, lane, fleeting)) = self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane))) {
             let held = self.tables.get(&dirty.state_type).and_then(|table| table.at_number(dirty.place));
             let own = held.filter(|held| held.dot() == (&self.config.me, self.config.epoch, dirty.seq));
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
@@ -311,7 +316,11 @@ impl Store {
             of.get_or_insert((dirty.state_type, lane));
             urgent |= dirty.urgent;
             bytes += held.size().max(dirty.size);
-            records.push(to_wire(held, &mut room, now));
+            let record = to_wire(held, &mut room, now);
+            records.push(match fleeting {
+                Some(value) => WireRecord { deleted: false, ttl_ms: Some(0), value, ..record },
+                None => record,
+            });
             carried.union(&dirty.carried);
             if bytes >= bytes_max || records.len() >= records_max {
                 break;
