@@ -25,7 +25,8 @@ const SEND_MAX: Duration = Duration::from_secs(10);
 /// transfer may take up to 20 s. Only members can send, and the certificate authenticates the sender.
 ///
 /// A channel queues up to 256 messages and 4 MiB per peer, and 1,024 and 16 MiB in total; beyond that senders get
-/// `Busy`. At most 64 messages are in flight to one peer; others wait within their time limit.
+/// `Busy`. At most 64 requests of a channel are in flight to one node, which may be this one, and 512 messages of all
+/// channels; others wait within their time limit. Towards a peer of 0.1.2 or earlier, all channels share 64.
 impl Cluster {
     /// Sends a message to an alive or suspected node. Returns once that node has queued it for the channel's handler,
     /// which runs unless it is removed or the process ends first. Use [`request`](Self::request) to get its result.

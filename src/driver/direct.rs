@@ -17,15 +17,16 @@ use bytes::Bytes;
 use futures_core::Stream;
 use tokio::{
     runtime::Builder,
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     task::{JoinError, JoinSet},
+    time::timeout,
 };
 use tracing::Instrument as _;
 
 use crate::{
     DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription,
     driver::{Driver, core_clock, log, threads::Threads},
-    net::{Peak, Reply, Taker},
+    net::{ChannelLanes, Peak, Reply, Taker},
     types::error::OneLine,
     util::{
         clock,
@@ -44,6 +45,9 @@ use crate::{
 
 /// The longest error text of a handler that is sent back, in bytes.
 const REASON_LEN_MAX: usize = 1_024;
+/// How long a message to the node itself waits for a full channel to finish another. No network paces such messages, so a
+/// burst would otherwise overrun a handler that keeps up with any peer.
+const OWN_PATIENCE: Duration = Duration::from_millis(100);
 
 pub(crate) type HandlerResult = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 /// A handler's work on one message.
@@ -113,14 +117,9 @@ impl Driver {
     ) -> Result<Result<PendingReply, DirectFault>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         if *to == self.node_id {
-            sent.store(true, SeqCst);
-            let replied = match self.channels.offer(to, &head.encode(), message.len()) {
-                Ok(take) => take(message),
-                Err(refusal) => return Ok(Ok(Box::pin(std::future::ready(Ok(refusal))))),
-            };
-            return Ok(Ok(Box::pin(async move {
-                replied.await.map_err(|_| DirectFault::Lost { may_have_arrived: true })
-            })));
+            let asking =
+                Arc::clone(&self.channels).ask_own(to.clone(), head.clone(), message, Arc::clone(sent));
+            return Ok(Ok(Box::pin(asking)));
         }
         let peer = run.read(|protocol| protocol.node(to)).ok_or(Error::NotRunning)?;
         let peer = match peer {
@@ -143,6 +142,8 @@ pub(super) struct Channels {
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
     threads: Arc<Threads>,
+    /// The messages of this node to itself.
+    own_lanes: ChannelLanes,
 }
 
 struct Channel {
@@ -153,7 +154,39 @@ struct Channel {
 
 impl Channels {
     pub(super) fn new(threads: Arc<Threads>) -> Self {
-        Self { readers: RwLock::default(), last_id: AtomicU64::new(0), panics: Arc::default(), threads }
+        Self {
+            readers: RwLock::default(),
+            last_id: AtomicU64::new(0),
+            panics: Arc::default(),
+            threads,
+            own_lanes: ChannelLanes::default(),
+        }
+    }
+
+    /// Delivers a message of this node to itself, within the limits of one to a peer.
+    async fn ask_own(
+        self: Arc<Self>,
+        me: NodeId,
+        head: Head,
+        message: Bytes,
+        sent: Arc<AtomicBool>,
+    ) -> Result<Reply, DirectFault> {
+        let encoded = head.encode();
+        let _lane = self.own_lanes.enter(&encoded).await;
+        let quota = read(&self.readers).get(&head.channel).map(|channel| Arc::clone(&channel.quota));
+        let Some(quota) = quota else { return Ok(no_handler()) };
+        let take = loop {
+            let freed = quota.freed.notified();
+            let refused = match self.offer(&me, &encoded, message.len()) {
+                Ok(take) => break take,
+                Err(refused) => refused,
+            };
+            if refused != refusal(Outcome::Busy) || timeout(OWN_PATIENCE, freed).await.is_err() {
+                return Ok(refused);
+            }
+        };
+        sent.store(true, SeqCst);
+        take(message).await.map_err(|_| DirectFault::Lost { may_have_arrived: true })
     }
 
     /// Reserves space for an announced message, or returns the refusal.
@@ -338,6 +371,7 @@ async fn handle(handler: Arc<Handler>, message: DirectMessage) {
 struct Quota {
     used: Mutex<Usage>,
     longest: Peak,
+    freed: Notify,
 }
 
 #[derive(Default)]
@@ -397,6 +431,7 @@ impl Drop for Reservation {
                 of_peer.remove(&self.peer);
             }
         }
+        self.quota.freed.notify_waiters();
     }
 }
 

@@ -18,8 +18,8 @@ use tokio::{
 use crate::{
     NodeId,
     net::{
-        Closed, ConnectionInfo, Shared, budget::Budgets, close, congestion::ShortQueue, path::FrameArrivals,
-        silence::SilenceDetector,
+        ChannelLanes, Closed, ConnectionInfo, Shared, budget::Budgets, close, congestion::ShortQueue,
+        path::FrameArrivals, silence::SilenceDetector,
     },
     util::{clock, sync::lock},
     wire::{
@@ -167,15 +167,18 @@ impl MessageQueue {
 
 /// The direct-message state of one connection.
 pub(crate) struct Directs {
-    /// Limits concurrent outgoing messages.
+    pub(super) lanes: ChannelLanes,
+    /// Limits the outgoing messages of all channels, so that the peer's stream limit leaves room for exchanges.
     pub(super) places: Semaphore,
+    /// This node has asked the peer for more places.
+    pub(super) has_asked_to_widen: AtomicBool,
     /// Limits unacknowledged bytes, which would otherwise fill the connection's send window.
     room: Semaphore,
     pub(super) unsupported: AtomicBool,
     /// This node has chosen the connection for a direct message.
     pub(super) chosen: AtomicBool,
-    /// The peer's stream limit has been raised.
-    pub(super) expected: AtomicBool,
+    /// The peer's stream limit; 0 until it has been raised.
+    pub(super) granted: Mutex<u32>,
     /// Messages and exchanges, in both directions, that a close would interrupt.
     running: AtomicUsize,
     /// Outgoing messages that await a reply.
@@ -185,11 +188,13 @@ pub(crate) struct Directs {
 impl Directs {
     pub(crate) fn new() -> Self {
         Self {
+            lanes: ChannelLanes::default(),
+            has_asked_to_widen: AtomicBool::new(false),
             places: Semaphore::new(DIRECT_OPEN_MAX as usize),
             room: Semaphore::new(DIRECT_BYTES_SENT),
             unsupported: AtomicBool::new(false),
             chosen: AtomicBool::new(false),
-            expected: AtomicBool::new(false),
+            granted: Mutex::new(0),
             running: AtomicUsize::new(0),
             sending: AtomicUsize::new(0),
         }
@@ -201,7 +206,7 @@ impl Directs {
 
     /// Whether the connection is idle, and no direct message has passed in either direction.
     pub(super) fn is_unused(&self) -> bool {
-        self.is_idle() && !self.chosen.load(Relaxed) && !self.expected.load(Relaxed)
+        self.is_idle() && !self.chosen.load(Relaxed) && *lock(&self.granted) == 0
     }
 
     pub(super) fn run(&self) -> InFlight<'_> {

@@ -21,8 +21,8 @@ use crate::{
     net::{
         Shared, close,
         conn::{Conn, InFlight},
-        endpoint::STREAMS_WITH_DIRECT,
-        frame::{DIRECT, FrameFault, read_body, read_len, within, write_kind},
+        endpoint::{STREAMS_WIDE, STREAMS_WITH_DIRECT},
+        frame::{DIRECT, FrameFault, WIDEN, read_body, read_len, within, write_kind},
         pool::Arrival,
         progress::write_long,
     },
@@ -30,7 +30,7 @@ use crate::{
     wire::{
         CloseCode,
         direct::HEAD_LEN_MAX,
-        limits::{DIRECT_COMES, DIRECT_LEN_MAX, FRAME},
+        limits::{DIRECT_COMES, DIRECT_LEN_MAX, DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, FRAME},
     },
 };
 
@@ -90,7 +90,11 @@ async fn ask_once(
     let _running = directs.run();
     let _sending = InFlight::begin(&directs.sending);
     shared.counters.directs_waiting.note(directs.sending());
+    let _lane = directs.lanes.enter(&head).await;
     let _place = directs.places.acquire().await.map_err(|_| LOST)?;
+    if directs.places.available_permits() == 0 && !directs.has_asked_to_widen.swap(true, Relaxed) {
+        shared.spawn(ask_to_widen(Arc::clone(&conn)));
+    }
     if directs.unsupported.load(Relaxed) {
         return Err(DirectFault::Unsupported);
     }
@@ -120,6 +124,31 @@ async fn ask_once(
         }
         // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
         () = async { let _ = write.await; std::future::pending().await } => Err(LOST),
+    }
+}
+
+/// Asks the peer for the streams of more than one full channel. Releases up to 0.1.2 reset the stream.
+async fn ask_to_widen(conn: Arc<Conn>) {
+    let Ok((mut send, mut recv)) = conn.connection.open_bi().await else { return };
+    let _ = write_kind(&mut send, WIDEN).await; // a failure also fails the read
+    let _ = send.finish();
+    if recv.read_to_end(0).await.is_ok() {
+        conn.directs.places.add_permits((DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize);
+    }
+}
+
+/// Answers `ask_to_widen`.
+pub(super) fn widen(conn: &Conn, send: &mut SendStream) {
+    grant_streams(conn, STREAMS_WIDE);
+    let _ = send.finish();
+}
+
+/// Raises the peer's stream limit, unless it is higher already.
+fn grant_streams(conn: &Conn, streams: u32) {
+    let mut granted = lock(&conn.directs.granted);
+    if *granted < streams {
+        *granted = streams;
+        conn.connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
     }
 }
 
@@ -172,9 +201,7 @@ async fn connection(
 /// Receives a direct message and writes the reply.
 pub(crate) async fn answer(shared: &Shared, conn: &Conn, mut send: SendStream, mut recv: RecvStream) {
     let _running = conn.directs.run();
-    if !conn.directs.expected.swap(true, Relaxed) {
-        conn.connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_WITH_DIRECT));
-    }
+    grant_streams(conn, STREAMS_WITH_DIRECT);
     shared.counters.directs_received.one();
     if let Err(fault) = take(shared, conn, &mut send, &mut recv).await {
         shared.count_fault(&fault);

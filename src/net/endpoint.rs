@@ -20,7 +20,7 @@ use crate::{
     identity::{self, Identity},
     net::{congestion::ShortQueueFactory, first::InitialFilter, tls::Tls},
     util::clock,
-    wire::limits::{DIRECT_OPEN_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
+    wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
 
 /// Long, so that keep-alives cost little even with many connections. `silence` detects dead peers sooner.
@@ -36,6 +36,8 @@ const WINDOW_UNADMITTED: u32 = 64 * 1024;
 /// adds up over a thousand idle connections.
 const STREAMS: u32 = places(STREAMS_OPEN_MAX + 1);
 pub(super) const STREAMS_WITH_DIRECT: u32 = places(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
+/// The limit of a peer that has used all of those, and asked for more.
+pub(super) const STREAMS_WIDE: u32 = places(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
 
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an eighth is free.
 const fn places(streams: u32) -> u32 {

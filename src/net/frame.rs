@@ -17,6 +17,7 @@ pub(crate) const MESSAGES: u8 = 1;
 pub(crate) const EXCHANGE: u8 = 2;
 pub(crate) const ECHO: u8 = 3;
 pub(crate) const DIRECT: u8 = 4;
+pub(crate) const WIDEN: u8 = 5;
 /// The initial size of a frame's buffer.
 const READ_MIN: usize = 16 * 1024;
 

@@ -26,6 +26,7 @@ mod first;
 mod frame;
 mod handshake;
 mod hello;
+mod lanes;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod memory;
 mod own_dials;
@@ -83,6 +84,7 @@ use self::{
 pub(crate) use self::{
     close::Closed,
     direct::{Reply, Taker},
+    lanes::ChannelLanes,
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 pub(crate) use self::{

@@ -26,8 +26,8 @@ use crate::{
         conn::Conn,
         direct,
         frame::{
-            DIRECT, ECHO, EXCHANGE, FrameFault, HELLO, MESSAGES, read_frame, read_kind, within, write_frame,
-            write_kind,
+            DIRECT, ECHO, EXCHANGE, FrameFault, HELLO, MESSAGES, WIDEN, read_frame, read_kind, within,
+            write_frame, write_kind,
         },
         progress::{Inflow, Outflow, on_path, while_delivering, write_long},
     },
@@ -482,6 +482,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, conn: Arc<Conn>, mut send: SendSt
             Exchange::new(&shared, &conn, stream).run(send, recv, orders).await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,
+        Ok(WIDEN) => direct::widen(&conn, &mut send),
         Ok(HELLO) => conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "a second hello")),
         Ok(_) => refuse(&shared, &mut send, &mut recv, CloseCode::PROTOCOL_VIOLATION),
         Err(FrameFault::TooSlow) => {

@@ -69,8 +69,11 @@ pub(crate) const STREAMS_OPEN_MAX: u32 = 8;
 pub(crate) const STREAMS_ALL: RateBudget = RateBudget { per_second: 5_000, burst: 10_000 };
 /// Direct messages sent to one peer. Below [`STREAMS_ALL`], so that they never delay an exchange.
 pub(crate) const DIRECT_SENT: RateBudget = RateBudget { per_second: 4_000, burst: 8_000 };
-/// Direct messages in flight to one peer or awaiting its reply. Further ones wait at the sender.
+/// Direct messages of one channel that are in flight to one node or await its reply. Further ones wait at the sender. All
+/// channels share that many until the peer has widened the connection.
 pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
+/// The direct messages of all channels on a widened connection.
+pub(crate) const DIRECT_WIDE_MAX: u32 = 8 * DIRECT_OPEN_MAX;
 /// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams share.
 pub(crate) const DIRECT_BYTES_SENT: usize = 2 << 20;
 /// Direct messages that are queued or being handled on one channel.

@@ -1,0 +1,32 @@
+//! Limits the direct messages in flight on each channel, so that a slow handler holds up only its own.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::{util::sync::lock, wire::limits::DIRECT_OPEN_MAX};
+
+/// The places for messages to one node, by header. So a `send`, which waits only for its receipt, does not queue behind
+/// the requests of its channel.
+#[derive(Default)]
+pub(crate) struct ChannelLanes(Mutex<BTreeMap<Bytes, Weak<Semaphore>>>);
+
+impl ChannelLanes {
+    /// Waits for a place, which is free again when the result is dropped.
+    pub(crate) async fn enter(&self, head: &Bytes) -> OwnedSemaphorePermit {
+        self.lane(head).acquire_owned().await.expect("nothing closes a lane")
+    }
+
+    fn lane(&self, head: &Bytes) -> Arc<Semaphore> {
+        let mut lanes = lock(&self.0);
+        if let Some(lane) = lanes.get(head).and_then(Weak::upgrade) {
+            return lane;
+        }
+        lanes.retain(|_, lane| lane.strong_count() > 0);
+        let lane = Arc::new(Semaphore::new(DIRECT_OPEN_MAX as usize));
+        lanes.insert(head.clone(), Arc::downgrade(&lane));
+        lane
+    }
+}
