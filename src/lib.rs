@@ -163,6 +163,7 @@ pub use self::{
     cluster::{Cluster, doctor::Diagnosis},
     config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
     driver::{DirectMessage, DirectMessages, EventStream, Started, Subscription, Synced},
+    map::{Map, MapChanges, NodeMap},
     types::{
         error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
         event::{ClusterEvent, EventData, EventKind},

@@ -2,13 +2,15 @@
 
 mod direct;
 pub(crate) mod doctor;
+mod kinds;
+mod maps;
 mod roles;
 mod state;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -18,7 +20,8 @@ use crate::{
     Synced, Updated,
     config::Seed,
     driver::{Core, Driver},
-    util::shown,
+    map::OpenMaps,
+    util::{log_backoff::Faults, shown},
     wire::limits,
 };
 
@@ -33,11 +36,16 @@ use crate::{
 pub struct Cluster(Arc<Handle>);
 
 /// Ends the node on drop.
-struct Handle(Arc<Driver>);
+struct Handle {
+    driver: Arc<Driver>,
+    maps: OpenMaps,
+    /// The back-off of `warn_of_kind`.
+    wrong_kinds: Mutex<Faults<StateType>>,
+}
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.0.abandon();
+        self.driver.abandon();
     }
 }
 
@@ -66,11 +74,12 @@ impl Cluster {
     /// assert!(error.contains("ping-interval-ms") && error.contains("gossip-fanout"));
     /// ```
     pub fn new(config: Config) -> Result<Self, Error> {
-        Ok(Self(Arc::new(Handle(Driver::new(config)?))))
+        let driver = Driver::new(config)?;
+        Ok(Self(Arc::new(Handle { driver, maps: OpenMaps::default(), wrong_kinds: Mutex::default() })))
     }
 
     pub(crate) fn driver(&self) -> &Arc<Driver> {
-        &self.0.0
+        &self.0.driver
     }
 
     /// Binds the socket and joins through the seeds. Returns once a peer is connected, all seeds have failed, or 2 s

@@ -17,12 +17,15 @@ impl Cluster {
     ///
     /// A [`Value`] is written as it is. If `value`'s `Serialize` panics, the panic reaches the caller and nothing is written.
     ///
+    /// The value is written in serde's compact forms, which every release reads. Serde cannot read an address or a UUID back
+    /// from those if it stands under `tag`, `flatten` or `untagged`. Write such a value with a [`Map`](crate::Map).
+    ///
     /// # Errors
     /// [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters;
     /// [`Error::TypeDisabled`]; [`Error::InvalidKey`] unless the key has 1 to 512 bytes; those of
     /// [`Value::encode`]; [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type, and
-    /// the table cannot read the value; [`Error::WrongKind`] if this node's provider of that name is per-node and the
-    /// type is shared, or the reverse; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
+    /// the table cannot read the value; [`Error::WrongKind`] if this node's provider or map of that name is per-node and
+    /// the type is shared, or the reverse; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
     /// more than 16 MiB wait to be spread (12 MiB for `conntrack`).
     ///
     /// # Examples
@@ -81,9 +84,13 @@ impl Cluster {
         value: Value,
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
-        self.driver()
-            .command(|protocol, now| protocol.broadcast(state_type, key, value, options, now))
-            .transpose()
+        let mut missed = None;
+        let written = self.driver().command(|protocol, now| {
+            missed = protocol.other_kind(state_type);
+            protocol.broadcast(state_type, key, value, options, now)
+        });
+        self.warn_of_kind(missed);
+        written.transpose()
     }
 
     /// Like [`broadcast`](Self::broadcast), with a time to live or priority over other records.
@@ -146,14 +153,15 @@ impl Cluster {
         limit: Duration,
     ) -> Result<Spread, Error> {
         let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
-        self.driver().broadcast_confirmed(&state_type, &key, value, limit).await
+        self.write_checked(&state_type, &key, value, Options::default())?.ok_or(Error::NotRunning)?;
+        self.driver().holders(&state_type, &key, limit).await.map(Spread::from)
     }
 
     /// Asks every alive node that shares the type whether it stores the record under `key`, until all do or `limit` is
     /// over. For a per-node type this means the local node's record. If there is no such record, all lack it.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], also during the wait; the type and key errors of [`broadcast`](Self::broadcast).
+    /// [`Error::NotRunning`], also during the wait; the errors of [`remove`](Self::remove).
     ///
     /// # Examples
     /// ```
@@ -185,6 +193,7 @@ impl Cluster {
         let state_type = state_type.into();
         let key = key.as_ref();
         self.check_key(&state_type, key)?;
+        self.check_kind_of_record(&state_type, key)?;
         self.driver().holders(&state_type, key, limit).await
     }
 
@@ -268,11 +277,15 @@ impl Cluster {
     /// none or the node is not running. Before the [initial sync](Self::wait_synced), an older record that has yet to
     /// arrive is removed when the sync completes.
     ///
+    /// After the sync, removing an absent key writes nothing. So another node's earlier write that is still on its way
+    /// survives. [`Map::remove`](crate::Map::remove) has no such race.
+    ///
     /// With a backend's name as the key, this also removes drain orders given through
     /// [`lb::Drains`](crate::lb::Drains).
     ///
     /// # Errors
-    /// The type and key errors of [`broadcast`](Self::broadcast).
+    /// The type and key errors of [`broadcast`](Self::broadcast); [`Error::WrongKind`] if only the other kind has the name,
+    /// and the record is there. A plain name always means a shared type.
     pub fn remove(
         &self,
         state_type: impl Into<StateType>,
@@ -282,6 +295,7 @@ impl Cluster {
         let key = key.as_ref();
         self.check_key(&state_type, key)?;
         self.check_grant(&state_type)?;
+        self.check_kind_of_record(&state_type, key)?;
         let remove = |key: &str| {
             self.driver().command(|protocol, now| protocol.remove_or_defer(&state_type, key, now)).flatten()
         };
@@ -303,7 +317,9 @@ impl Cluster {
     /// The current record under `key`; for a per-node type, the local node's record.
     #[must_use]
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        self.read(|protocol| protocol.get(state_type, key))
+        let (record, missed) = self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
+        self.warn_of_kind(missed);
+        record
     }
 
     /// The number of stored records of each type. For per-node types this includes the records of dead nodes.
@@ -345,6 +361,7 @@ impl Cluster {
     /// # }
     /// ```
     pub fn for_each(&self, state_type: &StateType, mut visit: impl FnMut(SyncableState)) {
+        self.warn_of_kind(self.read(|core| core.other_kind(state_type)));
         let mut next = Some(0);
         while let Some(first) = next {
             let (page, rest) = self.read(|protocol| protocol.states_from(state_type, first));
@@ -393,6 +410,7 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn watch(&self, state_type: &StateType) -> StateStream {
+        self.warn_of_kind(self.read(|core| core.other_kind(state_type)));
         self.driver().watch(state_type)
     }
 
@@ -442,17 +460,6 @@ impl Cluster {
         Ok((state_type, key, value))
     }
 
-    /// Refuses a type that differs from a provider's only in its kind. A plain name always means a shared type.
-    fn check_kind(&self, state_type: &StateType) -> Result<(), Error> {
-        match self.driver().provided_type(state_type.as_str()) {
-            Some(provided) if provided != *state_type => Err(Error::WrongKind {
-                state_type: provided.to_string(),
-                is_per_node: provided.is_per_node(),
-            }),
-            _ => Ok(()),
-        }
-    }
-
     /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its
     /// own, the program decides on the format.
     fn check_value(&self, state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
@@ -467,9 +474,6 @@ impl Cluster {
         if let Some(switch) = self.driver().switch_off(state_type) {
             return Err(Error::TypeDisabled { state_type: state_type.to_string(), key: switch });
         }
-        if key.is_empty() || key.len() > limits::KEY_LEN_MAX {
-            return Err(Error::InvalidKey { size: key.len(), limit: limits::KEY_LEN_MAX });
-        }
-        Ok(())
+        limits::check_key(key)
     }
 }

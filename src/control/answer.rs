@@ -148,7 +148,7 @@ fn good(mut answer: Value) -> Value {
 /// Looks a type up by name, since the name alone does not say whether it is per-node or shared.
 fn named(cluster: &Cluster, name: &str) -> StateType {
     let stored = || cluster.state_types().into_keys().find(|state_type| state_type.as_str() == name);
-    cluster.driver().provided_type(name).or_else(stored).unwrap_or_else(|| name.into())
+    cluster.declared_type(name).or_else(stored).unwrap_or_else(|| name.into())
 }
 
 /// The known types with this name, or both possible kinds if there is none yet.

@@ -27,6 +27,7 @@ pub(crate) mod enrolment;
 mod events;
 mod explain;
 mod fallback;
+mod first_sync;
 mod host;
 mod identity_files;
 mod identity_reload;
@@ -115,7 +116,7 @@ pub use self::{
     watchers::StateStream,
 };
 /// The core's types, for `Cluster` and the tables.
-pub(crate) use crate::proto::{Presence, Protocol as Core};
+pub(crate) use crate::proto::{Presence, Protocol as Core, store::StoredWrite};
 use crate::{
     ClusterEvent, Config, Error, EventData, EventKind, Identity, Membership, NodeId, NodeInfo, NodeStatus,
     SeedSource, StateChange, StateProvider, StateType, Status,

@@ -19,7 +19,7 @@ use std::{
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, oneshot, watch},
-    task::{AbortHandle, spawn_blocking},
+    task::AbortHandle,
     time::{Instant, Sleep, sleep_until, timeout},
 };
 use tracing::level_filters::LevelFilter;
@@ -27,8 +27,8 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     Error, Holders, Identity, NodeId, ProbeOutcome, StateType, Status,
     driver::{
-        Driver, KeeperDuty, Presence, TableInput,
-        core_clock::{self, CoreClock},
+        Driver, Presence, TableInput,
+        core_clock::CoreClock,
         crypto::{IdentityCrypto, term_of},
         identity_reload,
         known_peers::KnownPeers,
@@ -53,10 +53,6 @@ use crate::metrics::Meter;
 
 /// Time limit for the leave to be acknowledged. The core gives up earlier by itself.
 const LEAVE_MAX: Duration = Duration::from_millis(2_500);
-/// How long the first sync waits for providers and tables to apply the state.
-const APPLY_MAX: Duration = Duration::from_secs(10);
-/// How long the first sync waits for the buckets of rate limits. A peer must not hold it up for ever.
-const BUCKETS_MAX: Duration = Duration::from_secs(600);
 /// The sleep of the timer task if the core has no deadline.
 const ALARM_MAX: Duration = Duration::from_secs(3_600);
 /// A node whose timer is this late does not run. By default its peers declare it dead after that time.
@@ -107,7 +103,7 @@ pub(crate) struct Running {
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     leave_spread: watch::Sender<bool>,
     /// The number of peers in the first sync, once tables and providers have applied it.
-    synced: Arc<watch::Sender<Option<usize>>>,
+    pub(super) synced: Arc<watch::Sender<Option<usize>>>,
     /// The number of the oldest local write still in the outbox. Only updated while it has receivers.
     waiting: watch::Sender<u64>,
     pub(super) crypto: Arc<IdentityCrypto>,
@@ -378,45 +374,6 @@ impl Running {
     /// Reads from the core. `None` once the run has ended.
     pub(super) fn read<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
         lock(&self.core).as_ref().map(|core| read(&core.protocol))
-    }
-
-    /// Marks the node as synced once its tables and providers have applied the peers' state, and it has its buckets.
-    fn finish_sync(&self, driver: &Driver, peers: usize) {
-        let (mark, taken_over) = mpsc::channel::<()>(1);
-        driver.watchers.notify_tables(&TableInput::Synced);
-        driver.watchers.notify_tables(&TableInput::Mark(mark.clone()));
-        let must_compare = driver.has_records_to_compare();
-        let providers = Arc::clone(&driver.providers);
-        let synced = Arc::clone(&self.synced);
-        let run = self.this.clone();
-        let buckets = driver.ask_keeper(KeeperDuty::Receive);
-        self.spawn(async move {
-            let report_page = || {
-                let run = run.upgrade()?;
-                let driver = run.driver()?;
-                run.read(|core| driver.report_vanished_page(core, peers))
-            };
-            while must_compare && report_page() == Some(true) {
-                tokio::task::yield_now().await;
-            }
-            providers.mark(&mark);
-            drop(mark); // tables and providers drop the clones
-            await_marks(taken_over).await;
-            let _ = timeout(BUCKETS_MAX, buckets).await;
-            synced.send_replace(Some(peers));
-        });
-    }
-
-    /// Ends the waits for a sync once the providers have applied inherited state. An upgrade must not leave a node less
-    /// ready than it was.
-    pub(super) fn settle_for_inherited(&self, driver: &Driver) {
-        let (mark, taken_over) = mpsc::channel::<()>(1);
-        driver.providers.mark(&mark);
-        let synced = Arc::clone(&self.synced);
-        self.spawn(async move {
-            await_marks(taken_over).await;
-            synced.send_modify(|peers| *peers = peers.or(Some(0)));
-        });
     }
 
     /// Whether the runtime has stopped running the node's tasks.
@@ -748,19 +705,6 @@ impl Drop for RuntimeGuard {
             run.note_peers();
             driver.end(run.run_id);
         }
-    }
-}
-
-/// Waits until all tables and providers have dropped their marks.
-async fn await_marks(mut marks: mpsc::Receiver<()>) {
-    if core_clock::paused().is_some() {
-        // A blocking task keeps paused time from advancing while a provider's thread works.
-        let _ = spawn_blocking(move || marks.blocking_recv()).await;
-    } else if timeout(APPLY_MAX, marks.recv()).await.is_err() {
-        tracing::warn!(
-            advice = "look for locks or slow I/O in it; the records still follow",
-            "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
-        );
     }
 }
 

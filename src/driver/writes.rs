@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    Error, Holders, Options, Spread, StateType, SyncableState, Value,
+    Error, Holders, StateType, SyncableState,
     driver::Driver,
     proto::{Now, Protocol},
 };
@@ -48,19 +48,6 @@ impl Driver {
             return Some(Ok(0)); // the type is not shared
         }
         self.command(|protocol, now| protocol.broadcast_many(records, now))
-    }
-
-    pub(crate) async fn broadcast_confirmed(
-        &self,
-        state_type: &StateType,
-        key: &str,
-        value: Value,
-        limit: Duration,
-    ) -> Result<Spread, Error> {
-        let written =
-            self.command(|protocol, now| protocol.broadcast(state_type, key, value, Options::default(), now));
-        written.ok_or(Error::NotRunning)??;
-        self.holders(state_type, key, limit).await.map(Spread::from)
     }
 
     /// Asks which nodes store the record under `key`.

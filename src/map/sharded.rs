@@ -2,26 +2,31 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use siphasher::sip::SipHasher13;
+
 /// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads, and is cheap to copy.
-const SHARDS: usize = 256;
+pub(super) const SHARDS: usize = 256;
 
 pub(crate) struct Sharded<T> {
     shards: Vec<T>,
-    hasher: RandomState,
+    /// Has a secret key, since visitors choose names. It hashes a text in one call, which the standard library's cannot.
+    hasher: SipHasher13,
 }
 
 impl<T: Default> Default for Sharded<T> {
     fn default() -> Self {
-        Self { shards: std::iter::repeat_with(T::default).take(SHARDS).collect(), hasher: RandomState::new() }
+        let random = RandomState::new();
+        let hasher = SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1));
+        Self { shards: std::iter::repeat_with(T::default).take(SHARDS).collect(), hasher }
     }
 }
 
 impl<T> Sharded<T> {
     /// A key's hash and its shard.
+    #[inline]
     pub(crate) fn place(&self, key: &str) -> (u64, &T) {
-        let hash = self.hasher.hash_one(key);
-        // A hash table within the shard uses the highest and the lowest bits.
-        (hash, &self.shards[(hash >> 32) as usize % SHARDS])
+        let hash = self.hasher.hash(key.as_bytes());
+        (hash, &self.shards[shard_number(hash)])
     }
 
     pub(crate) fn of(&self, key: &str) -> &T {
@@ -31,4 +36,9 @@ impl<T> Sharded<T> {
     pub(crate) fn all(&self) -> &[T] {
         &self.shards
     }
+}
+
+/// The shard of a hash. A hash table within the shard uses the highest and the lowest bits.
+pub(super) const fn shard_number(hash: u64) -> usize {
+    (hash >> 32) as usize % SHARDS
 }

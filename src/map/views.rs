@@ -1,19 +1,23 @@
-//! A table's views by key, for the request path. A change briefly locks one of many shards, so readers never wait for
-//! the table's other work.
+//! The values of a map or a table by key, for the request path. A change briefly locks one of many shards, so readers never
+//! wait for a writer's other work.
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, RwLock};
 
-use super::sharded::Sharded;
+use hashbrown::{HashTable, hash_table::Entry};
+
+use super::sharded::{Sharded, shard_number};
 use crate::util::sync::{read, write};
 
-type Shard<V> = RwLock<HashMap<Arc<str>, Arc<V>>>;
-type Follower<V> = dyn Fn(&Arc<str>, Option<&V>) + Send + Sync;
+type Row<V> = (Arc<str>, Arc<V>);
+/// A table with external hashes, so that one hash of a key finds both its shard and its row.
+type Shard<V> = RwLock<HashTable<Row<V>>>;
+type Hook<V> = dyn Fn(&Arc<str>, Option<&V>) + Send + Sync;
 
 pub(crate) struct Views<V> {
     shards: Sharded<Shard<V>>,
-    follower: OnceLock<Box<Follower<V>>>,
+    follower: OnceLock<Box<Hook<V>>>,
 }
 
 impl<V> Default for Views<V> {
@@ -23,13 +27,16 @@ impl<V> Default for Views<V> {
 }
 
 impl<V> Views<V> {
+    #[inline]
     pub(crate) fn get(&self, key: &str) -> Option<Arc<V>> {
-        read(self.shards.of(key)).get(key).cloned()
+        let (hash, shard) = self.shards.place(key);
+        read(shard).find(hash, has_key(key)).map(|(_, view)| Arc::clone(view))
     }
 
     /// Calls `look` with a key's view, under the lock of its shard: it must be quick.
     pub(crate) fn look<R>(&self, key: &str, look: impl FnOnce(Option<&V>) -> R) -> R {
-        look(read(self.shards.of(key)).get(key).map(Borrow::borrow))
+        let (hash, shard) = self.shards.place(key);
+        look(read(shard).find(hash, has_key(key)).map(|(_, view)| view.borrow()))
     }
 
     /// Returns a key's view, which `make` creates if there is none. No removal comes between finding it and `touch`.
@@ -39,38 +46,52 @@ impl<V> Views<V> {
         make: impl FnOnce(Arc<str>) -> V,
         touch: impl FnOnce(&V),
     ) -> Arc<V> {
-        let shard = self.shards.of(key);
-        if let Some(stored) = read(shard).get(key) {
+        let (hash, shard) = self.shards.place(key);
+        if let Some((_, stored)) = read(shard).find(hash, has_key(key)) {
             touch(stored);
             return Arc::clone(stored);
         }
         let key: Arc<str> = key.into();
         let mut shard = write(shard);
-        let stored = shard.entry(Arc::clone(&key)).or_insert_with(|| Arc::new(make(key)));
+        let entry = shard.entry(hash, has_key(&key), |row| self.hash_of(row));
+        let (_, stored) = entry.or_insert_with(|| (Arc::clone(&key), Arc::new(make(key)))).into_mut();
         touch(stored);
         Arc::clone(stored)
     }
 
     /// Removes a key's view if it is obsolete. The hook is not called.
     pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
-        let mut shard = write(self.shards.of(key));
-        if shard.get(key).is_some_and(|view| is_obsolete(view)) {
-            shard.remove(key);
+        let (hash, shard) = self.shards.place(key);
+        if let Ok(entry) = write(shard).find_entry(hash, has_key(key))
+            && is_obsolete(&entry.get().1)
+        {
+            entry.remove();
         }
     }
 
     /// Removes the views that are not to be kept. The hook is not called.
     pub(crate) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
         for shard in self.shards.all() {
-            write(shard).retain(|_, view| keep(view));
+            write(shard).retain(|(_, view)| keep(view));
         }
     }
 
     /// Replaces a key's view or removes it, and returns the old one.
     pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) -> Option<Arc<V>> {
-        let old = match view {
-            Some(view) => write(self.shards.of(key)).insert(Arc::clone(key), Arc::clone(view)),
-            None => write(self.shards.of(key)).remove(key),
+        let (hash, shard) = self.shards.place(key);
+        let old = match (write(shard).entry(hash, has_key(key), |row| self.hash_of(row)), view) {
+            (Entry::Occupied(entry), Some(view)) => {
+                Some(std::mem::replace(&mut entry.into_mut().1, Arc::clone(view)))
+            }
+            (Entry::Occupied(entry), None) => {
+                let ((_, old), _) = entry.remove();
+                Some(old)
+            }
+            (Entry::Vacant(entry), Some(view)) => {
+                entry.insert((Arc::clone(key), Arc::clone(view)));
+                None
+            }
+            (Entry::Vacant(_), None) => None,
         };
         if let Some(follow) = self.follower.get() {
             follow(key, view.map(Borrow::borrow));
@@ -86,7 +107,9 @@ impl<V> Views<V> {
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut all = BTreeMap::new();
         for shard in self.shards.all() {
-            all.extend(read(shard).iter().map(|(key, view)| (key.to_string(), Arc::clone(view))));
+            // Sorted after the lock: a writer that waits for it holds up the readers.
+            let rows: Vec<_> = read(shard).iter().cloned().collect();
+            all.extend(rows.into_iter().map(|(key, view)| (key.to_string(), view)));
         }
         all
     }
@@ -97,4 +120,24 @@ impl<V> Views<V> {
     {
         self.all().into_iter().map(|(key, view)| (key, Arc::unwrap_or_clone(view))).collect()
     }
+
+    pub(super) fn len(&self) -> usize {
+        self.shards.all().iter().map(|shard| read(shard).len()).sum()
+    }
+
+    pub(super) fn shard_of(&self, key: &str) -> usize {
+        shard_number(self.shards.place(key).0)
+    }
+
+    pub(super) fn keys_in(&self, shard: usize) -> Vec<Arc<str>> {
+        read(&self.shards.all()[shard]).iter().map(|(key, _)| Arc::clone(key)).collect()
+    }
+
+    fn hash_of(&self, (key, _): &Row<V>) -> u64 {
+        self.shards.place(key).0
+    }
+}
+
+fn has_key<V>(key: &str) -> impl Fn(&Row<V>) -> bool {
+    move |(stored, _)| **stored == *key
 }

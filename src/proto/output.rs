@@ -56,7 +56,8 @@ pub(crate) enum Output {
     Apply(Delivery),
     /// Notify watchers and subscribers that the visible state changed.
     Change(StateChange),
-    /// Notify the tables of a change and its epoch, visible or not. Only for types that a writer's death hides.
+    /// Notify maps and tables of a change and its epoch, visible or not: for types that a writer's death hides, and for
+    /// `Effect::Moved`.
     Stored(StateChange, u64),
     /// Notify the providers that a node is dead.
     NodeFailed(NodeId),

@@ -408,19 +408,29 @@ pub enum Error {
         /// The peer.
         node_id: NodeId,
     },
-    /// A write names a provider's type, but with the other kind: shared in place of per-node, or the reverse. Nothing was
-    /// written.
+    /// A call names a type that this node knows with the other kind: shared in place of per-node, or the reverse. Nothing
+    /// was written.
     #[error(
-        "the provider of {state_type:?} would never receive this write, because its type is {}; write with StateType::{}({state_type:?})",
+        "state type {state_type:?} is {}, so this call would miss its records; use StateType::{}({state_type:?}) or Cluster::{}, or another name",
         if *is_per_node { "per-node" } else { "shared" },
-        if *is_per_node { "per_node" } else { "shared" }
+        if *is_per_node { "per_node" } else { "shared" },
+        if *is_per_node { "node_map" } else { "map" }
     )]
     #[non_exhaustive]
     WrongKind {
         /// The name of the type.
         state_type: String,
-        /// Whether the provider's type is per-node.
+        /// Whether the known type is per-node.
         is_per_node: bool,
+    },
+    /// A map cannot have the name of one of phalanx's own types.
+    #[error(
+        "the name {name:?} is reserved for phalanx's own records; give the map another name, which does not begin with \"lb-\""
+    )]
+    #[non_exhaustive]
+    ReservedName {
+        /// The name.
+        name: String,
     },
 }
 

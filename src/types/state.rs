@@ -100,6 +100,24 @@ impl StateType {
         self.per_node
     }
 
+    /// Whether phalanx itself uses the name, or may come to use it.
+    pub(crate) fn is_reserved(&self) -> bool {
+        let name = self.as_str();
+        Self::BUILT_IN.contains(self)
+            || name.starts_with("lb-")
+            || matches!(name, "backend" | "haproxy-stick-table")
+    }
+
+    /// The error for a call that means this type, but names the other kind.
+    pub(crate) fn missed(&self) -> Error {
+        Error::WrongKind { state_type: self.to_string(), is_per_node: self.per_node }
+    }
+
+    /// The type with the same name and the other kind.
+    pub(crate) fn of_other_kind(&self) -> Self {
+        Self { name: self.name.clone(), per_node: !self.per_node }
+    }
+
     /// Whether a dead node's registers are ignored.
     pub(crate) fn stops_counting_at_death(&self) -> bool {
         [Self::HEALTH, Self::CIRCUIT_BREAKER, Self::DRAIN_PROGRESS, Self::COUNTER].contains(self)
@@ -223,6 +241,19 @@ impl Value {
         let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
         let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map();
         let result = value.serialize(&mut serializer);
+        Self::of_sink(sink, result)?.unwrapped::<T>()
+    }
+
+    /// Like `encode`, in serde's human-readable forms, where an address is text. Only those can be read under `tag`,
+    /// `flatten` and `untagged`.
+    pub(crate) fn encode_readable<T: Serialize>(value: &T) -> Result<Self, Error> {
+        let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
+        let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map().with_human_readable();
+        let result = value.serialize(&mut serializer);
+        Self::of_sink(sink, result)?.unwrapped::<T>()
+    }
+
+    fn of_sink(sink: limits::Capped, result: Result<(), rmp_serde::encode::Error>) -> Result<Self, Error> {
         if let Some(size) = sink.overflow() {
             return Err(Error::ValueTooLarge { size, limit: limits::VALUE_LEN_MAX });
         }
@@ -230,10 +261,14 @@ impl Value {
             return Err(error);
         }
         result.map_err(|source| Error::Encode { source: source.into() })?;
-        let encoded = Self::from_bytes(sink.into_bytes())?;
-        match encoded.byte_string() {
+        Self::from_bytes(sink.into_bytes())
+    }
+
+    /// Undoes the second encoding of a `T` that is a `Value` itself.
+    fn unwrapped<T: ?Sized>(self) -> Result<Self, Error> {
+        match self.byte_string() {
             Some(inner) if is_value::<T>() => Self::from_bytes(inner),
-            _ => Ok(encoded),
+            _ => Ok(self),
         }
     }
 
@@ -271,7 +306,8 @@ impl Value {
         self.0
     }
 
-    /// Decodes the value.
+    /// Decodes the value: from serde's compact forms, or else from the human-readable ones that a [`Map`](crate::Map) and
+    /// `phalanx set` write.
     ///
     /// # Errors
     /// [`Error::Decode`] if the bytes are not a `T`.
@@ -283,9 +319,23 @@ impl Value {
                 rmp_serde::to_vec(self).map_err(|source| Error::Encode { source: source.into() })?;
             rmp_serde::from_slice(&wrapped)
         } else {
-            rmp_serde::from_slice(&self.0)
+            rmp_serde::from_slice(&self.0).or_else(|compact| self.readable().map_err(|_| compact))
         };
         decoded.map_err(|source| Error::Decode { source: source.into() })
+    }
+
+    /// Like `decode`, but tries the human-readable forms first.
+    pub(crate) fn decode_readable<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        if is_value::<T>() {
+            return self.decode();
+        }
+        let decoded =
+            self.readable().or_else(|readable| rmp_serde::from_slice(&self.0).map_err(|_| readable));
+        decoded.map_err(|source| Error::Decode { source: source.into() })
+    }
+
+    fn readable<T: DeserializeOwned>(&self) -> Result<T, rmp_serde::decode::Error> {
+        T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(self.as_bytes()).with_human_readable())
     }
 
     /// The MessagePack bytes.

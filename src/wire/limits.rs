@@ -130,6 +130,14 @@ pub(crate) const BAN_MIN: Duration = Duration::from_secs(1);
 /// The longest ban.
 pub(crate) const BAN_MAX: Duration = Duration::from_secs(60);
 
+/// Refuses a key that is empty or too long.
+pub(crate) fn check_key(key: &str) -> Result<(), Error> {
+    if key.is_empty() || key.len() > KEY_LEN_MAX {
+        return Err(Error::InvalidKey { size: key.len(), limit: KEY_LEN_MAX });
+    }
+    Ok(())
+}
+
 /// Refuses tags over a limit, and one without a name.
 pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
     let size = tags.iter().map(|(key, value)| key.len() + value.len()).sum();

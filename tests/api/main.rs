@@ -22,6 +22,8 @@ mod reload;
 mod restarts;
 mod security;
 mod signatures;
+#[cfg(feature = "testing")]
+mod state;
 mod strangers;
 #[path = "../support/mod.rs"]
 mod support;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::proto::store::{ProviderBatch, listeners::RecordListeners};
+use crate::proto::store::{ProviderBatch, StoredWrite, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
 use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState};
 
@@ -32,6 +32,7 @@ impl Protocol {
         for effect in effects {
             match effect {
                 Effect::Apply(records) => self.cx.io.outputs.push_back(Output::Apply(records)),
+                Effect::Moved(change, epoch) => self.cx.io.outputs.push_back(Output::Stored(change, epoch)),
                 Effect::Change(change) => {
                     let mut is_shown =
                         change.record().is_none_or(|record| self.store.is_kept(&record.state_type));
@@ -115,6 +116,19 @@ impl Protocol {
     pub(crate) fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (source, epoch, _, record) = self.store.held(state_type, key)?;
         (self.store.is_kept(state_type) && self.is_visible(state_type, &source, epoch)).then_some(record)
+    }
+
+    /// The record or tombstone under a key; for a per-node type, that of `source`.
+    pub(crate) fn stored_write(&self, of: &StateType, key: &str, source: &NodeId) -> Option<StoredWrite> {
+        self.store.stored_write(of, key, source)
+    }
+
+    /// The type with this name and the other kind, if it has records and nobody has written this one.
+    pub(crate) fn other_kind(&self, of: &StateType) -> Option<StateType> {
+        if self.store.has_type(of) {
+            return None;
+        }
+        Some(of.of_other_kind()).filter(|other| self.store.has_live_records(other))
     }
 
     pub(crate) fn state_types(&self) -> BTreeMap<StateType, usize> {

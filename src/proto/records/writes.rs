@@ -140,6 +140,25 @@ impl Protocol {
         removed
     }
 
+    /// Like `remove`, but also beats another node's earlier write that has not arrived.
+    pub(crate) fn erase(&mut self, of: &StateType, key: &str, now: Now) -> Result<(), Error> {
+        self.enter(now);
+        self.check_grant(of, now)?;
+        if of.is_per_node() {
+            self.remove(of, key, now); // no other node writes this register
+            return Ok(());
+        }
+        self.store.check_backlog(SendLane::State)?;
+        self.signatures.queue.check_backlog(&self.cx.config, of, false)?;
+        self.store.check_types([of])?;
+        let mut effects = Vec::new();
+        self.store.erase(of, key, now, &mut effects);
+        self.note_own_write(of);
+        self.perform_effects(effects);
+        self.flush_soon();
+        Ok(())
+    }
+
     #[cfg(any(test, feature = "fuzzing", feature = "bench"))]
     pub(crate) fn next_version(&mut self, now: Now) -> u64 {
         self.enter(now);

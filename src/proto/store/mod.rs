@@ -54,7 +54,7 @@ pub(crate) use self::{
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, RoleRules};
 use crate::wire::{Dots, Signed, TypeName, limits};
-use crate::{NodeId, StateChange, StateType, SyncableState};
+use crate::{NodeId, StateChange, StateType, SyncableState, Value};
 
 /// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are added.
 const ENTRIES_MAX: usize = 65_536;
@@ -103,6 +103,17 @@ pub(crate) enum Effect {
     Apply(Delivery),
     /// The value under a key changed, locally or remotely.
     Change(StateChange),
+    /// A per-node record of a program has moved to this epoch, and is otherwise unchanged. Only a `NodeMap` cares.
+    Moved(StateChange, u64),
+}
+
+/// A register's record or tombstone.
+#[derive(Clone)]
+pub(crate) struct StoredWrite {
+    /// `None` if it was removed or has expired.
+    pub(crate) value: Option<Value>,
+    pub(crate) version: u64,
+    pub(crate) epoch: u64,
 }
 
 /// The result of merging a batch.
@@ -233,6 +244,9 @@ impl Store {
         // The same value under a new dot is a change only for observations, whose visibility depends on the epoch.
         if interest.changes && (taken.is_news || state_type.stops_counting_at_death()) {
             effects.extend(change_by(state_type, record, old).map(Effect::Change));
+        } else if interest.changes && state_type.is_per_node() && !state_type.is_reserved() {
+            effects
+                .extend(change_by(state_type, record, old).map(|change| Effect::Moved(change, record.epoch)));
         }
         Some(taken)
     }
@@ -269,6 +283,16 @@ impl Store {
     ) -> Option<(NodeId, u64, u64, SyncableState)> {
         let held = self.stored(state_type, key, &self.config.me).filter(|held| !held.is_deleted())?;
         Some((held.source().clone(), held.epoch(), held.seq(), held.to_state(state_type)))
+    }
+
+    pub(crate) fn stored_write(&self, of: &StateType, key: &str, source: &NodeId) -> Option<StoredWrite> {
+        let held = self.stored(of, key, source)?;
+        let value = (!held.is_deleted()).then(|| Value::from_checked(held.value_bytes()));
+        Some(StoredWrite { value, version: held.version(), epoch: held.epoch() })
+    }
+
+    pub(crate) fn has_live_records(&self, of: &StateType) -> bool {
+        self.tables.get(of).is_some_and(|table| table.live() > 0)
     }
 
     /// The live records of a type, each with its epoch.

@@ -127,6 +127,13 @@ impl Store {
         Some(old)
     }
 
+    /// Writes a tombstone whatever is stored. It lasts for the full time, since the write that it must beat may not expire.
+    pub(crate) fn erase(&mut self, of: &StateType, key: &str, now: Now, effects: &mut Vec<Effect>) {
+        let fate = Fate::Ended(now.time + self.config.tombstone_ttl);
+        let record = self.own(self.version_for(of, key, now), now.wall_ms, fate, Bytes::new());
+        self.write(of, key, record, false, effects);
+    }
+
     /// Rewrites a key written in this run if a record from an earlier run would beat it; returns whether it did. The
     /// last write must win, and earlier versions may be ahead of the clock because peers' clocks were.
     pub(super) fn supersede_earlier_run<K: AsRef<str>, B>(

@@ -57,6 +57,7 @@ impl Error {
             | Self::Unreadable { .. }
             | Self::TooManyTypes { .. }
             | Self::WrongKind { .. }
+            | Self::ReservedName { .. }
             | Self::TooLarge { .. } => ErrorKind::InvalidInput,
             Self::Config { .. }
             | Self::NeedsRestart { .. }

@@ -14,10 +14,11 @@ use serde_json::{Value, json};
 
 use crate::support::{
     agents::{Agent, Desk, PHALANX},
+    nodes,
     ports::{reserved_port, reserved_udp_port},
     process::outcome,
     skip::skip,
-    wait::until,
+    wait::{LIMIT, until},
 };
 
 const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
@@ -448,4 +449,53 @@ async fn a_node_of_each_version_enrols_and_renews_at_an_issuer_of_the_other() {
         until("the node has renewed", || desk.counter(&node, "identity", "renewals") > 0).await;
         until("the issuer sees it", || desk.status(&issuer, &["lb-4"]) == ["alive"]).await;
     }
+}
+
+/// Starts a program's node that signs like the agents, and joins through one.
+async fn program_beside(desk: &Desk, agent: &Agent, name: &str) -> phalanx::Cluster {
+    let mut config = nodes::node(&desk.authority, name, &[]);
+    config.seeds = vec![agent.address.clone()];
+    config.sign = phalanx::Sign::All;
+    nodes::started(config).await
+}
+
+#[tokio::test]
+async fn a_release_carries_keeps_and_edits_the_entries_of_maps() {
+    let Some([old, _]) = programs() else { return };
+    let desk = Desk::new();
+    let mut agent = start(&desk, &old, "lb-1", None).await;
+    let writer = program_beside(&desk, &agent, "writer").await;
+    let address = SocketAddr::from(([10, 0, 0, 7], 80));
+    let routes = writer.map("routes").unwrap();
+    routes.remove("/never").unwrap();
+    routes.insert_confirmed("/api", &address, LIMIT).await.unwrap();
+    writer.node_map("online").unwrap().insert_confirmed("alice", &address, LIMIT).await.unwrap();
+    run(&desk, &old, "set routes /shop 10.0.0.7:80", 0);
+    until("the map has the operator's entry", || routes.get("/shop").as_deref() == Some(&address)).await;
+    writer.stop().await.unwrap();
+
+    replace(&desk, &mut agent, &old).await;
+    for line in ["get routes /api", "get online alice"] {
+        assert!(run(&desk, &old, line, 0).contains("10.0.0.7:80"), "{line}");
+    }
+    let reader = program_beside(&desk, &agent, "reader").await;
+    let routes = reader.map::<SocketAddr>("routes").unwrap();
+    until("the release has passed them on", || routes.entries().keys().eq(["/api", "/shop"])).await;
+}
+
+#[tokio::test]
+async fn a_release_that_is_asked_to_widen_a_connection_answers_every_message() {
+    let Some([old, _]) = programs() else { return };
+    let desk = Desk::new();
+    let agent = start(&desk, &old, "lb-1", None).await;
+    let sender = program_beside(&desk, &agent, "sender").await;
+    let to = nodes::id("lb-1");
+    until("they have met", || sender.is_alive(&to)).await;
+    let requests = (0..300).map(|number| sender.request(&to, ["a", "b"][number % 2], "", LIMIT));
+    for answer in futures_util::future::join_all(requests).await {
+        assert_eq!(answer.unwrap_err().kind(), phalanx::ErrorKind::Refused);
+    }
+    let stats = || desk.json(&agent, &["stats"])["stats"].take();
+    until("it has refused the stream", || stats()["net"]["streams_refused"].as_u64() > Some(0)).await;
+    assert_eq!(stats()["gossip"]["violations"], 0);
 }

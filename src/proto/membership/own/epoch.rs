@@ -92,7 +92,7 @@ impl Protocol {
     }
 
     /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or its clock went back.
-    pub(in crate::proto) fn raise_epoch_for_records(&mut self, sender: &NodeId, used: u64) {
+    pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used: u64) {
         let latest = self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS);
         if used > latest || !self.swim.epoch_guard.allow_for_report(self.cx.now.time) {
             return; // a later exchange reveals it again

@@ -8,6 +8,7 @@
 mod flood;
 mod floods;
 mod limits;
+mod map;
 #[path = "../../../../tests/support/mint.rs"]
 #[expect(dead_code, clippy::unwrap_used, reason = "this is a part of the tests' harness")]
 mod mint;
@@ -36,6 +37,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 const USAGE: &str = "\
 usage: bench floods [NODES SECONDS]
        bench limits [checks|faults]
+       bench map [KEYS]
        bench profile publisher|relay|joiner|idle [SECONDS]
        bench proxy [RUNS SECONDS]
        bench signatures [RECORDS UPDATES]
@@ -50,6 +52,7 @@ fn main() -> Fallible<()> {
         ["flooded-node", dir, name, seed] => floods::node(&processes::Role::new(dir, name, seed)),
         ["limits"] => limits::run(None),
         ["limits", part @ ("checks" | "faults")] => limits::run(Some(part)),
+        ["map", ref rest @ ..] => map::run(number(rest, 0, 1_000_000)?),
         ["profile", role, ref rest @ ..] => profile::run(role, Duration::from_secs(number(rest, 0, 10)?)),
         ["proxy", ref rest @ ..] => proxy::run(number(rest, 0, 5)?, number(rest, 1, 30)?),
         ["signatures", ref rest @ ..] => signatures::run(number(rest, 0, 100_000)?, number(rest, 1, 500)?),

@@ -1,0 +1,137 @@
+//! A block list for a fleet of proxies. A client that probes one proxy for secrets is refused by all for a minute, also by
+//! one that joins later.
+//!
+//! `start_proxy` and `guard` are the parts to copy. The rest runs three proxies on this host, and plays the client.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use axum::extract::{ConnectInfo, Request, State};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Router, body::Body, http::StatusCode};
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use phalanx::{Cluster, Config, Map, NodeId, certs::Authority, lb::client_key, state::WriteOptions};
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+/// The time limit of every wait.
+const LIMIT: Duration = Duration::from_secs(120);
+
+type Error = Box<dyn std::error::Error>;
+
+#[derive(Serialize, Deserialize)]
+struct Ban {
+    why: String,
+}
+
+#[derive(Clone)]
+struct BlockList {
+    bans: Map<Ban>,
+    ban_time: Duration,
+}
+
+struct Proxy {
+    cluster: Cluster,
+    address: SocketAddr,
+}
+
+async fn start_proxy(config: Config, ban_time: Duration) -> Result<Proxy, Error> {
+    let cluster = Cluster::new(config)?;
+    let list = BlockList { bans: cluster.map("bans")?, ban_time };
+    cluster.start().await?;
+    cluster.wait_synced(LIMIT).await?; // so that the first request already meets every ban
+
+    let upstream = async || "hello\n"; // a real proxy forwards the request here
+    let app = Router::new().fallback(upstream).layer(middleware::from_fn_with_state(list, guard));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    tokio::spawn(
+        axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
+    );
+    Ok(Proxy { cluster, address })
+}
+
+async fn guard(
+    State(list): State<BlockList>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let client = client_key(peer.ip()); // an IPv6 client counts with its whole /64
+    if let Some(ban) = list.bans.get(&client) {
+        return (StatusCode::FORBIDDEN, format!("banned: {}\n", ban.why)).into_response();
+    }
+    if request.uri().path() == "/.env" {
+        let ban = Ban { why: "it has probed for secrets".into() };
+        // Each node ends the ban by itself, so nobody has to remove it.
+        if let Err(error) = list.bans.insert_with(&client, &ban, WriteOptions::new().with_ttl(list.ban_time))
+        {
+            eprintln!("{client} is not banned: {error}");
+        }
+        return StatusCode::FORBIDDEN.into_response();
+    }
+    next.run(request).await
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    story(Duration::from_secs(60)).await
+}
+
+async fn story(ban_time: Duration) -> Result<(), Error> {
+    let authority = Authority::generate("edge")?;
+    let one = start_proxy(config(&authority, "proxy-1", None)?, ban_time).await?;
+    let two = start_proxy(config(&authority, "proxy-2", Some(&one))?, ban_time).await?;
+    assert_eq!(get(&two, "/").await?, StatusCode::OK);
+    println!("proxy-2 serves the client");
+
+    get(&one, "/.env").await?;
+    assert_eq!(get(&one, "/").await?, StatusCode::FORBIDDEN);
+    println!("the client asks proxy-1 for /.env, and is banned for {ban_time:?}");
+    timeout(LIMIT, until_status(&two, StatusCode::FORBIDDEN)).await??;
+    println!("proxy-2 refuses it too");
+
+    let three = start_proxy(config(&authority, "proxy-3", Some(&two))?, ban_time).await?;
+    assert_eq!(get(&three, "/").await?, StatusCode::FORBIDDEN);
+    println!("proxy-3 joins, and refuses its first request; waiting for the ban to end");
+
+    for proxy in [one, two, three] {
+        timeout(LIMIT, until_status(&proxy, StatusCode::OK)).await??;
+        println!("{} serves the client again", proxy.cluster.node_id());
+        proxy.cluster.stop().await?;
+    }
+    Ok(())
+}
+
+/// A node on a free port of this host. A real proxy uses `Config::load`.
+fn config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Config, Error> {
+    let mut config = Config::default();
+    config.enabled = true;
+    config.bind_address = Ipv4Addr::LOCALHOST.into();
+    config.bind_port = 0;
+    config.seeds.extend(seed.map(|seed| seed.cluster.local_node().address.to_string()));
+    config.identity = Some(authority.issue(&NodeId::new(name)?)?);
+    Ok(config)
+}
+
+async fn get(proxy: &Proxy, path: &str) -> Result<StatusCode, Error> {
+    let client = Client::builder(TokioExecutor::new()).build_http::<Body>();
+    Ok(client.get(format!("http://{}{path}", proxy.address).parse()?).await?.status())
+}
+
+async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
+    while get(proxy, "/").await? != status {
+        sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test]
+    async fn a_ban_reaches_all_proxies_and_a_later_one_and_then_ends() {
+        super::story(std::time::Duration::from_secs(12)).await.unwrap();
+    }
+}

@@ -1,0 +1,47 @@
+//! Notices calls that name a type with the wrong kind. A plain name always means a shared type, so it misses a per-node one.
+//!
+//! Released programs may use one name for both kinds. So a call fails only if it clearly means the other kind, and is
+//! otherwise logged.
+
+use super::Cluster;
+use crate::util::{clock, sync::lock};
+use crate::{Error, StateType};
+
+impl Cluster {
+    /// The type that this node's provider or map of that name has.
+    pub(crate) fn declared_type(&self, name: &str) -> Option<StateType> {
+        self.driver().provided_type(name).or_else(|| self.0.maps.named(name))
+    }
+
+    /// Refuses a type that differs from a provider's or a map's only in its kind.
+    pub(super) fn check_kind(&self, of: &StateType) -> Result<(), Error> {
+        match self.declared_type(of.as_str()) {
+            Some(declared) if declared != *of => Err(declared.missed()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a call about a record that exists, but only under the other kind.
+    pub(super) fn check_kind_of_record(&self, of: &StateType, key: &str) -> Result<(), Error> {
+        let Some(other) = self.read(|core| core.other_kind(of)) else { return Ok(()) };
+        if self.get(&other, key).is_some() {
+            return Err(other.missed());
+        }
+        self.warn_of_kind(Some(other));
+        Ok(())
+    }
+
+    /// Logs that a call has missed the records of `other`, if there is such a type.
+    pub(super) fn warn_of_kind(&self, other: Option<StateType>) {
+        let Some(other) = other.filter(|other| !other.is_reserved()) else { return };
+        let times = lock(&self.0.wrong_kinds).note(other.clone(), clock::monotonic());
+        if let Some(times) = times {
+            tracing::warn!(
+                fault = %other.missed(),
+                times,
+                advice = "a plain name means a shared type; name the same kind in every call",
+                "a call names a type whose records are all of the other kind"
+            );
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The methods of `Cluster` that open typed maps.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{Cluster, check_type};
+use crate::{Error, Map, NodeMap, StateType};
+
+/// Typed maps.
+impl Cluster {
+    /// Opens the shared map of this name, before or after [`start`](Self::start). Its entries are the records of
+    /// [`StateType::shared`] with that name, which nodes without the map store and spread too.
+    ///
+    /// The first call decodes the stored entries before it returns, so open a large map before the start. While a handle
+    /// exists, further calls return the same map. Each map has a thread, and does not keep the node alive.
+    ///
+    /// # Errors
+    /// [`Error::InvalidStateType`] unless the name has 1 to 64 bytes without control characters; [`Error::ReservedName`];
+    /// [`Error::WrongKind`] if this node knows the name as per-node; [`Error::NoThread`].
+    ///
+    /// # Examples
+    /// See [`Map`].
+    pub fn map<T>(&self, name: &str) -> Result<Map<T>, Error>
+    where
+        T: Serialize + DeserializeOwned + Send + Sync + 'static,
+    {
+        let of = StateType::shared(name);
+        self.check_map(&of)?;
+        Map::open(&self.0.maps, self.driver(), of)
+    }
+
+    /// Like [`map`](Self::map), for the records of [`StateType::per_node`]: each node writes its own entries. The map stays
+    /// open for as long as the cluster exists.
+    ///
+    /// # Errors
+    /// The errors of [`map`](Self::map), with [`Error::WrongKind`] if this node knows the name as shared.
+    ///
+    /// # Examples
+    /// See [`NodeMap`].
+    pub fn node_map<T>(&self, name: &str) -> Result<NodeMap<T>, Error>
+    where
+        T: Serialize + DeserializeOwned + Send + Sync + 'static,
+    {
+        let of = StateType::per_node(name);
+        self.check_map(&of)?;
+        NodeMap::open(&self.0.maps, self.driver(), of)
+    }
+
+    fn check_map(&self, of: &StateType) -> Result<(), Error> {
+        check_type(of)?;
+        if of.is_reserved() {
+            return Err(Error::ReservedName { name: of.to_string() });
+        }
+        self.check_kind(of)
+    }
+}

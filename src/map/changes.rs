@@ -1,0 +1,47 @@
+//! The public stream of a map's changes.
+
+use std::task::{Context, Poll};
+use std::{fmt, pin::Pin, sync::Arc};
+
+use futures_core::Stream;
+
+use super::{entries::MapEntries, replica::Replica};
+
+/// A map's present entries, and then its changes: see [`Map::changes`](crate::Map::changes).
+///
+/// Each item is a key with its new value, or with `None` if it was removed or has expired. The stream keeps its map open,
+/// lasts across restarts of the node, and ends when the last handle of the cluster is dropped.
+#[must_use = "streams do nothing unless polled"]
+pub struct MapChanges<V> {
+    replica: Arc<Replica>,
+    entries: Arc<MapEntries<V>>,
+    id: u64,
+}
+
+impl<V> MapChanges<V> {
+    pub(super) fn new(replica: &Arc<Replica>, entries: &Arc<MapEntries<V>>) -> Self {
+        replica.expire_local();
+        Self { replica: Arc::clone(replica), entries: Arc::clone(entries), id: entries.add_stream() }
+    }
+}
+
+impl<V> Stream for MapChanges<V> {
+    type Item = (String, Option<Arc<V>>);
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.replica.expire_local();
+        self.entries.poll_stream(self.id, cx)
+    }
+}
+
+impl<V> Drop for MapChanges<V> {
+    fn drop(&mut self) {
+        self.entries.remove_stream(self.id);
+    }
+}
+
+impl<V> fmt::Debug for MapChanges<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MapChanges").field("state_type", self.replica.state_type()).finish_non_exhaustive()
+    }
+}

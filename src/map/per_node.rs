@@ -1,0 +1,175 @@
+//! `NodeMap`, the typed view of a per-node type.
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::entries::{AnyEntry, MapEntries, TypedEntries};
+use super::{MapChanges, OpenMaps, fingerprints::RecordName, replica::Replica, views::Views};
+use crate::{Error, NodeId, Spread, StateType, Value, WriteOptions, driver::Driver};
+
+/// The values of one key, by the node that wrote each.
+type ByNode<T> = BTreeMap<NodeId, Arc<T>>;
+
+/// A map in which each node has its own value under a key: see [`Cluster::node_map`](crate::Cluster::node_map). Clones are
+/// cheap.
+///
+/// The map shows the entries that the [members](crate::Cluster::members) have written since they last started. A node's
+/// entries vanish when it dies, leaves or restarts, and return if it was only cut off. So a program writes its entries again
+/// after each start, [`take_over`](crate::Cluster::take_over) included. The map of a stopped node is empty.
+///
+/// An entry without a time to live is stored as a lease, so that the records of departed nodes do not pile up. The lease
+/// lasts for `dead-node-reclaim-ms`, but at least a minute and at most an hour. The node sends each such entry again after
+/// a third of that time, even if the program has dropped the map.
+///
+/// In all else it is like a [`Map`](crate::Map).
+///
+/// # Examples
+/// ```
+/// use phalanx::{Cluster, Config, NodeMap};
+///
+/// let cluster = Cluster::new(Config::default())?; // not enabled, so the map is local
+/// let sessions: NodeMap<u32> = cluster.node_map("sessions")?;
+/// sessions.insert("alice", &2)?;
+/// for (node, count) in sessions.get("alice").iter() {
+///     println!("alice has {count} sessions at {node}");
+/// }
+/// assert!(sessions.get("bob").is_empty());
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+pub struct NodeMap<T> {
+    replica: Arc<Replica>,
+    typed: Arc<NodeEntries<T>>,
+}
+
+struct NodeEntries<T> {
+    /// Invariant: no entry is empty.
+    entries: Arc<MapEntries<ByNode<T>>>,
+    /// The answer for an absent key.
+    nobody: Arc<ByNode<T>>,
+}
+
+/// Reads.
+impl<T> NodeMap<T> {
+    /// The nodes that have a key, with their values; empty if none has. This neither decodes nor allocates.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Arc<ByNode<T>> {
+        self.views().get(key).unwrap_or_else(|| Arc::clone(&self.typed.nobody))
+    }
+
+    /// Whether any node has a key.
+    #[must_use]
+    pub fn contains_key(&self, key: &str) -> bool {
+        self.views().look(key, |nodes| nodes.is_some())
+    }
+
+    /// A copy of all entries, by key and node. It may have only some of the changes that happen during the call.
+    #[must_use]
+    pub fn entries(&self) -> BTreeMap<String, Arc<ByNode<T>>> {
+        self.views().all()
+    }
+
+    /// The number of keys that any node has.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.views().len()
+    }
+
+    /// Whether no node has an entry.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Like [`Map::changes`](crate::Map::changes). Each item has all values of its key, or `None` once no node has the key.
+    /// A peer that writes an equal value again causes no item.
+    pub fn changes(&self) -> MapChanges<ByNode<T>> {
+        MapChanges::new(&self.replica, &self.typed.entries)
+    }
+
+    /// Like [`Map::unreadable`](crate::Map::unreadable), for the entries of the members.
+    #[must_use]
+    pub fn unreadable(&self) -> usize {
+        self.replica.unreadable()
+    }
+
+    fn views(&self) -> &Views<ByNode<T>> {
+        self.replica.expire_local();
+        self.typed.entries.views()
+    }
+}
+
+/// Writes of this node's own entries.
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
+    /// Writes this node's value under a key, and starts to spread it.
+    ///
+    /// # Errors
+    /// The errors of [`Map::insert`](crate::Map::insert).
+    pub fn insert(&self, key: &str, value: &T) -> Result<(), Error> {
+        self.insert_with(key, value, WriteOptions::new())
+    }
+
+    /// Like [`insert`](Self::insert), with a time to live or priority over other records.
+    ///
+    /// # Errors
+    /// The errors of [`Map::insert`](crate::Map::insert).
+    pub fn insert_with(&self, key: &str, value: &T, options: impl Into<WriteOptions>) -> Result<(), Error> {
+        self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
+    }
+
+    /// Like [`Map::insert_confirmed`](crate::Map::insert_confirmed), for this node's value.
+    ///
+    /// # Errors
+    /// The errors of [`Map::insert_confirmed`](crate::Map::insert_confirmed).
+    pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
+        self.replica.insert_confirmed(key, Value::encode_readable(value)?, limit).await
+    }
+
+    /// Removes this node's value under a key, if it has one. Other nodes keep theirs.
+    ///
+    /// # Errors
+    /// [`Error::NotRunning`]; [`Error::InvalidKey`]; [`Error::WrongKind`]; [`Error::Forbidden`].
+    pub fn remove(&self, key: &str) -> Result<(), Error> {
+        self.replica.remove(key)
+    }
+
+    pub(crate) fn open(maps: &OpenMaps, driver: &Arc<Driver>, of: StateType) -> Result<Self, Error> {
+        let (replica, typed) =
+            maps.open(driver, of, || NodeEntries { entries: Arc::default(), nobody: Arc::default() })?;
+        Ok(Self { replica, typed })
+    }
+}
+
+impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T> {
+    fn decode(&self, value: &Value) -> Result<AnyEntry, Error> {
+        Ok(Arc::new(value.decode_readable::<T>()?))
+    }
+
+    fn show(&self, name: &RecordName, entry: Option<AnyEntry>) -> Option<AnyEntry> {
+        let node = name.node.as_ref()?;
+        let mut nodes = self.entries.views().get(&name.key).map(Arc::unwrap_or_clone).unwrap_or_default();
+        if let Some(entry) = entry {
+            nodes.insert(node.clone(), entry.downcast().expect("`decode` has made it"));
+        } else {
+            nodes.remove(node)?;
+        }
+        let nodes = (!nodes.is_empty()).then(|| Arc::new(nodes));
+        Some(self.entries.set(&name.key, nodes.as_ref())?)
+    }
+
+    fn close(&self) {
+        self.entries.end_streams();
+    }
+}
+
+impl<T> Clone for NodeMap<T> {
+    fn clone(&self) -> Self {
+        Self { replica: Arc::clone(&self.replica), typed: Arc::clone(&self.typed) }
+    }
+}
+
+impl<T> fmt::Debug for NodeMap<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeMap").field("name", &self.replica.state_type().as_str()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,193 @@
+//! `Map`, the typed view of a shared type.
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::entries::{AnyEntry, MapEntries, TypedEntries};
+use super::{MapChanges, OpenMaps, fingerprints::RecordName, replica::Replica, views::Views};
+use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
+
+/// A map from strings to `T` that all nodes share: see [`Cluster::map`](crate::Cluster::map). Clones are cheap.
+///
+/// Any node may write any key, and the later write wins everywhere. Reads come from a decoded copy, and never wait for the
+/// protocol. The copy has this map's own write when the call returns, and the cluster's state when
+/// [`wait_synced`](crate::Cluster::wait_synced) returns. It gets every other write a moment after the node has stored it.
+///
+/// Writes to different keys can arrive in any order, and a node may never see a value that was soon replaced.
+///
+/// While the node is stopped or [handed over](crate::Cluster::take_over), the map keeps its last entries, none expires, and
+/// writes fail. After a restart, it drops the entries that the node lacks at the end of its sync, or after a minute
+/// without a sync. With `enabled = false` the map is local; its entries are not carried into a cluster that the node
+/// joins later.
+///
+/// # Examples
+/// ```
+/// use std::net::SocketAddr;
+/// use phalanx::{Cluster, Config, Map};
+///
+/// let cluster = Cluster::new(Config::default())?; // not enabled, so the map is local
+/// let routes: Map<SocketAddr> = cluster.map("routes")?;
+/// routes.insert("/api", &"10.0.0.7:80".parse()?)?;
+/// assert_eq!(routes.get("/api").expect("just written").port(), 80);
+/// routes.remove("/api")?;
+/// assert!(routes.is_empty());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Map<T> {
+    replica: Arc<Replica>,
+    entries: Arc<MapEntries<T>>,
+}
+
+/// Reads.
+impl<T> Map<T> {
+    /// The value under a key. This neither decodes nor allocates.
+    #[must_use]
+    #[inline]
+    pub fn get(&self, key: &str) -> Option<Arc<T>> {
+        self.views().get(key)
+    }
+
+    /// Whether a key has a value.
+    #[must_use]
+    pub fn contains_key(&self, key: &str) -> bool {
+        self.views().look(key, |value| value.is_some())
+    }
+
+    /// A copy of all entries. It may have only some of the changes that happen during the call.
+    #[must_use]
+    pub fn entries(&self) -> BTreeMap<String, Arc<T>> {
+        self.views().all()
+    }
+
+    /// The number of entries.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.views().len()
+    }
+
+    /// Whether the map has no entry.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns a stream of the present entries, followed by every change, this node's included.
+    ///
+    /// The stream never lags: a slow reader gets the newest state of each key, removals included, and skips the states
+    /// between. It remembers only keys that exist, and removed keys that it has reported.
+    ///
+    /// # Examples
+    /// ```
+    /// use futures_util::StreamExt;
+    /// # async fn follow(weights: phalanx::Map<u32>) {
+    /// let mut changes = weights.changes();
+    /// while let Some((backend, weight)) = changes.next().await {
+    ///     println!("{backend}: {weight:?}"); // `None` once it is removed
+    /// }
+    /// # }
+    /// ```
+    pub fn changes(&self) -> MapChanges<T> {
+        MapChanges::new(&self.replica, &self.entries)
+    }
+
+    /// The number of stored entries that do not decode into `T`, as another version of the program may write them. They
+    /// count as absent here, are logged, and still replicate.
+    #[must_use]
+    pub fn unreadable(&self) -> usize {
+        self.replica.unreadable()
+    }
+
+    #[inline]
+    fn views(&self) -> &Views<T> {
+        self.replica.expire_local();
+        self.entries.views()
+    }
+}
+
+/// Writes.
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
+    /// Writes an entry and starts to spread it, without waiting for a peer.
+    ///
+    /// # Errors
+    /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the key has 1 to 512 bytes; [`Error::ValueTooLarge`] over
+    /// 256 KiB; [`Error::Encode`], [`Error::MalformedValue`] or [`Error::Decode`] unless `T` can read what it writes;
+    /// [`Error::Overloaded`] if 16 MiB are unsent; [`Error::WrongKind`]; [`Error::TooManyTypes`]; [`Error::Forbidden`].
+    /// After an error nothing was written.
+    pub fn insert(&self, key: &str, value: &T) -> Result<(), Error> {
+        self.insert_with(key, value, WriteOptions::new())
+    }
+
+    /// Like [`insert`](Self::insert), with a time to live or priority over other records.
+    ///
+    /// # Errors
+    /// The errors of [`insert`](Self::insert).
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// use phalanx::state::WriteOptions;
+    /// # let bans = phalanx::Cluster::new(phalanx::Config::default())?;
+    /// # let bans = bans.map("bans")?;
+    /// bans.insert_with("192.0.2.7", &(), WriteOptions::new().with_ttl(Duration::from_secs(60)))?;
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn insert_with(&self, key: &str, value: &T, options: impl Into<WriteOptions>) -> Result<(), Error> {
+        self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
+    }
+
+    /// Like [`insert`](Self::insert), then waits up to `limit` until every alive node has stored the entry. Their maps show
+    /// it a moment later. Returns which nodes have confirmed it and which have not; a timeout is not an error.
+    ///
+    /// To confirm an entry with a time to live, call [`Cluster::holders`](crate::Cluster::holders) after the write.
+    ///
+    /// # Errors
+    /// The errors of [`insert`](Self::insert); [`Error::NotRunning`] also if the node stops during the wait, in which case
+    /// the entry has been written.
+    pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
+        self.replica.insert_confirmed(key, Value::encode_readable(value)?, limit).await
+    }
+
+    /// Removes a key on all nodes. The removal also wins over an earlier write that has not arrived here yet.
+    ///
+    /// For that, each call writes a tombstone, even if the key is absent. Every node keeps it for `tombstone-ttl-ms`, a day
+    /// by default, at the cost of a record without a value. So do not call this for every key that a visitor names.
+    ///
+    /// # Errors
+    /// The errors of [`insert`](Self::insert) that are not about the value.
+    pub fn remove(&self, key: &str) -> Result<(), Error> {
+        self.replica.remove(key)
+    }
+
+    pub(crate) fn open(maps: &OpenMaps, driver: &Arc<Driver>, of: StateType) -> Result<Self, Error> {
+        let (replica, entries) = maps.open(driver, of, MapEntries::default)?;
+        Ok(Self { replica, entries })
+    }
+}
+
+impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T> {
+    fn decode(&self, value: &Value) -> Result<AnyEntry, Error> {
+        Ok(Arc::new(value.decode_readable::<T>()?))
+    }
+
+    fn show(&self, name: &RecordName, entry: Option<AnyEntry>) -> Option<AnyEntry> {
+        let entry = entry.map(|entry| entry.downcast().expect("`decode` has made it"));
+        Some(self.set(&name.key, entry.as_ref())?)
+    }
+
+    fn close(&self) {
+        self.end_streams();
+    }
+}
+
+impl<T> Clone for Map<T> {
+    fn clone(&self) -> Self {
+        Self { replica: Arc::clone(&self.replica), entries: Arc::clone(&self.entries) }
+    }
+}
+
+impl<T> fmt::Debug for Map<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Map").field("name", &self.replica.state_type().as_str()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,217 @@
+//! Compares maps, and the copies that readers build from their streams, with the store.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use proptest::prelude::*;
+use tokio::time::sleep;
+
+use crate::testing::TestCluster;
+use crate::{
+    Cluster, Error, Map, MapChanges, NodeId, NodeMap, StateChange, StateStream, StateType, WriteOptions,
+};
+
+const NODES: usize = 3;
+/// More keys than the queue of a `watch` holds.
+const BURST: u32 = 1_300;
+
+/// The number of its writer's run, and a value.
+type Session = (u32, u32);
+type Sessions = BTreeMap<NodeId, Arc<Session>>;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Insert { keys: u32, ttl: Option<u64> },
+    Remove { keys: u32 },
+    WriteUnreadable,
+    Read { items: usize },
+    Reopen,
+    CutOff,
+    Heal,
+    Crash,
+    Stop,
+    Wait { millis: u64 },
+}
+
+/// Steps, each with its node and its first key.
+fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
+    let keys = || prop_oneof![7 => 1..5_u32, 1 => Just(BURST)];
+    let step = prop_oneof![
+        8 => (keys(), proptest::option::of(0..20_u64)).prop_map(|(keys, ttl)| Step::Insert { keys, ttl }),
+        4 => keys().prop_map(|keys| Step::Remove { keys }),
+        1 => Just(Step::WriteUnreadable),
+        4 => prop_oneof![1..10_usize, 1..2_000_usize].prop_map(|items| Step::Read { items }),
+        1 => Just(Step::Reopen),
+        2 => Just(Step::CutOff),
+        1 => Just(Step::Heal),
+        1 => Just(Step::Crash),
+        1 => Just(Step::Stop),
+        6 => prop_oneof![0..20_u64, 0..15_000_u64].prop_map(|millis| Step::Wait { millis }),
+    ];
+    proptest::collection::vec((0..NODES, 0..8_u32, step), 25..40)
+}
+
+/// A copy that a reader builds from `changes`.
+struct Folded<V> {
+    changes: MapChanges<V>,
+    entries: BTreeMap<String, Arc<V>>,
+}
+
+impl<V> Folded<V> {
+    fn new(changes: MapChanges<V>) -> Self {
+        Self { changes, entries: BTreeMap::new() }
+    }
+
+    fn read(&mut self, items: usize) {
+        for (key, value) in ready(&mut self.changes, items) {
+            match value {
+                Some(value) => _ = self.entries.insert(key, value),
+                None => assert!(self.entries.remove(&key).is_some(), "the reader never had {key}"),
+            }
+        }
+    }
+}
+
+fn ready<S: Stream + Unpin>(stream: &mut S, items: usize) -> Vec<S::Item> {
+    std::iter::from_fn(|| stream.next().now_or_never().flatten()).take(items).collect()
+}
+
+/// The maps and readers of one node.
+struct Program {
+    prices: Map<u32>,
+    online: NodeMap<Session>,
+    prices_copy: Folded<u32>,
+    online_copy: Folded<Sessions>,
+    watch: StateStream,
+    watched: BTreeMap<String, u64>,
+}
+
+impl Program {
+    fn open(node: &Cluster) -> Self {
+        let (prices, online) = (node.map("prices").unwrap(), node.node_map("online").unwrap());
+        Self {
+            prices_copy: Folded::new(prices.changes()),
+            online_copy: Folded::new(online.changes()),
+            prices,
+            online,
+            watch: node.watch(&"prices".into()),
+            watched: BTreeMap::new(),
+        }
+    }
+
+    fn insert(&self, node: &Cluster, key: &str, session: Session, ttl: Option<u64>) {
+        let options =
+            ttl.map_or_else(WriteOptions::new, |ttl| WriteOptions::new().with_ttl(Duration::from_secs(ttl)));
+        self.prices.insert_with(key, &session.1, options.clone()).unwrap();
+        self.online.insert_with(key, &session, options).unwrap();
+        assert_eq!(self.prices.get(key).as_deref(), Some(&session.1));
+        assert_eq!(*self.online.get(key)[&node.node_id()], session);
+    }
+
+    fn remove(&self, node: &Cluster, key: &str) {
+        self.prices.remove(key).unwrap();
+        self.online.remove(key).unwrap();
+        assert!(!self.prices.contains_key(key) && !self.online.get(key).contains_key(&node.node_id()));
+    }
+
+    fn read(&mut self, items: usize) {
+        self.prices_copy.read(items);
+        self.online_copy.read(items);
+        for change in ready(&mut self.watch, items) {
+            match change {
+                StateChange::Put { new, .. } => _ = self.watched.insert(new.key, new.version),
+                StateChange::Removed { old } | StateChange::Expired { old } => {
+                    self.watched.remove(&old.key);
+                }
+                StateChange::Lagged { .. } => {}
+            }
+        }
+    }
+
+    /// Compares everything with the node's store. `runs` has the present run of each node.
+    fn check(&mut self, node: &Cluster, runs: &BTreeMap<NodeId, u32>) {
+        self.read(usize::MAX);
+        let stored = node.states(&"prices".into());
+        let prices =
+            stored.iter().filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)));
+        let prices: BTreeMap<_, _> = prices.collect();
+        assert!(self.prices.entries() == prices, "the map of {node:?}");
+        assert!(self.prices_copy.entries == prices, "the copy of the map of {node:?}");
+        assert_eq!(self.prices.unreadable(), stored.len() - prices.len());
+        let versions = stored.into_iter().map(|record| (record.key, record.version));
+        assert!(self.watched == versions.collect(), "the watch of {node:?}");
+
+        let mut online = BTreeMap::<String, Arc<Sessions>>::new();
+        for record in node.states(&StateType::per_node("online")) {
+            let session: Arc<Session> = record.value.decode().unwrap();
+            if node.members().get(&record.source_node).is_some() && session.0 == runs[&record.source_node] {
+                Arc::make_mut(online.entry(record.key).or_default()).insert(record.source_node, session);
+            }
+        }
+        assert!(self.online.entries() == online, "the node map of {node:?}");
+        assert!(self.online_copy.entries == online, "the copy of the node map of {node:?}");
+    }
+}
+
+async fn run(steps: Vec<(usize, u32, Step)>) {
+    let mut nodes = TestCluster::start(NODES).await.unwrap();
+    let mut programs: Vec<_> = nodes.iter().map(Program::open).collect();
+    let mut runs: BTreeMap<_, _> = nodes.iter().map(|node| (node.node_id(), 0)).collect();
+    for (number, (at, first, step)) in (1..).zip(steps) {
+        let node = nodes[at].clone();
+        if !node.is_running() {
+            assert!(matches!(programs[at].prices.insert("0", &0), Err(Error::NotRunning)));
+            runs.insert(node.node_id(), number);
+            nodes.restart(at).await.unwrap();
+        }
+        match step {
+            Step::Insert { keys, ttl } => {
+                for key in first..first + keys {
+                    programs[at].insert(&node, &key.to_string(), (runs[&node.node_id()], number), ttl);
+                }
+            }
+            Step::Remove { keys } => {
+                for key in first..first + keys {
+                    programs[at].remove(&node, &key.to_string());
+                }
+            }
+            Step::WriteUnreadable => _ = node.broadcast("prices", first.to_string(), "text").unwrap(),
+            Step::Read { items } => programs[at].read(items),
+            Step::Reopen => {
+                drop(programs.remove(at));
+                programs.insert(at, Program::open(&node));
+            }
+            Step::CutOff => nodes.partition(&[&[at]]),
+            Step::Heal => nodes.heal(),
+            Step::Crash => nodes.crash(at),
+            Step::Stop => node.stop().await.unwrap(),
+            Step::Wait { millis } => sleep(Duration::from_millis(millis)).await,
+        }
+    }
+    nodes.heal();
+    for at in 0..NODES {
+        if !nodes[at].is_running() {
+            runs.insert(nodes[at].node_id(), u32::MAX);
+            nodes.restart(at).await.unwrap();
+        }
+    }
+    nodes.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == NODES)).await;
+    sleep(Duration::from_secs(60)).await;
+    for (program, node) in programs.iter_mut().zip(nodes.iter()) {
+        program.check(node, &runs);
+    }
+    assert!(programs.iter().all(|program| program.prices.entries() == programs[0].prices.entries()));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn maps_and_their_copies_equal_the_store_after_bursts_partitions_expiry_and_restarts() {
+        let config = ProptestConfig { max_shrink_iters: 50, ..crate::dev::cases::proptest(80) };
+        proptest!(config, |(steps in steps())| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
+            runtime.unwrap().block_on(run(steps));
+        });
+    }
+}

@@ -1,0 +1,39 @@
+//! The snapshot of the members.
+
+use futures_util::{FutureExt as _, StreamExt as _};
+use phalanx::{EventKind, Membership, NodeId, testing::TestCluster};
+
+use crate::support::nodes::id;
+
+fn owners(members: &Membership) -> Vec<NodeId> {
+    (0..30).map(|key| members.owner(key.to_string()).unwrap().clone()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_members_agree_with_each_event_and_only_a_death_moves_keys() {
+    let mut nodes = TestCluster::start(3).await.unwrap();
+    let before = nodes[0].members();
+    assert_eq!(owners(&before), owners(&nodes[1].members()));
+    let mut events = nodes[0].events();
+    nodes.crash(2);
+    assert_eq!(events.next().await.unwrap().kind, EventKind::NodeSuspect);
+    assert!(!nodes[0].is_alive(&id("n2")) && nodes[0].cluster_size() == 2);
+    assert_eq!(owners(&nodes[0].members()), owners(&before));
+    assert_eq!(events.next().await.unwrap().kind, EventKind::NodeDead);
+    assert!(!owners(&nodes[0].members()).contains(&id("n2")) && owners(&before).contains(&id("n2")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_awaits_the_next_until_the_cluster_is_dropped() {
+    let nodes = TestCluster::start(2).await.unwrap();
+    let first = nodes[0].members();
+    assert!(first.changed().now_or_never().is_none());
+    nodes[1].set_tags([("role".into(), "cache".into())].into()).unwrap();
+    let tagged = first.changed().await.unwrap();
+    assert_eq!(tagged.get(&id("n1")).unwrap().tags["role"], "cache");
+    nodes[0].stop().await.unwrap();
+    let stopped = first.changed().await.unwrap();
+    assert!(stopped.is_empty());
+    drop(nodes);
+    assert!(stopped.changed().await.is_none());
+}
