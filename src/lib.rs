@@ -6,67 +6,44 @@
 //!
 //! # A tour
 //!
-//! This example runs two nodes in one process. They join, share a value, and pick a backend.
+//! This example runs two nodes in one process. They join, and share a map.
 //!
 //! ```
-//! use std::time::Duration;
+//! use phalanx::{Cluster, Config, Map, NodeId, certs::Authority};
 //!
-//! use phalanx::lb::{Backend, Fleet};
-//! use phalanx::{Cluster, Config, NodeId, certs::Authority};
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let authority = Authority::generate("edge")?; // a private CA
+//!     let mut config = Config::default(); // or Config::load, from a file
+//!     config.enabled = true;
+//!     config.bind_address = [127, 0, 0, 1].into();
+//!     config.bind_port = 0;
+//!     config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
+//!     let one = Cluster::new(config.clone())?;
+//!     one.start().await?;
+//!     one.map::<u32>("weights")?.insert("web-7", &50)?;
 //!
-//! # async fn tour() -> Result<(), Box<dyn std::error::Error>> {
-//! let limit = Duration::from_secs(30);
-//!
-//! // Join. A program usually reads all of this from a file, with `Config::load`.
-//! let authority = Authority::generate("edge")?; // a private CA; "edge" is the cluster's name
-//! let mut config = Config::default();
-//! config.enabled = true;
-//! config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
-//! config.bind_port = 0; // the system picks a port, which `start` returns
-//! config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
-//! let one = Cluster::new(config.clone())?;
-//! let started = one.start().await?.expect("enabled");
-//!
-//! config.seeds = vec![started.address.to_string()];
-//! config.identity = Some(authority.issue(&NodeId::new("lb-2")?)?);
-//! let two = Cluster::new(config)?;
-//! two.start().await?;
-//! two.wait_synced(limit).await?;
-//!
-//! // Share a value. A record has a type, a key, and anything that serde can write.
-//! one.broadcast_confirmed("routes", "/api", "web", limit).await?;
-//! let route = two.get(&"routes".into(), "/api").expect("both nodes have it");
-//! assert_eq!(route.value.decode::<String>()?, "web");
-//!
-//! // Pick a backend. A `Fleet` has the shared list of backends, with their health and their drains.
-//! let fleet = Fleet::attach(&two)?;
-//! let mut backend = Backend::at("10.0.0.7:80");
-//! backend.pool = Some("web".into());
-//! fleet.backends().set("web-7", backend)?; // or, at any agent: phalanx backends add
-//! let pool = fleet.pool("web");
-//! pool.wait_ready(limit).await?;
-//! let picked = pool.pick()?; // a drain of web-7, given at any node, waits until this is dropped
-//! assert_eq!(picked.address(), "10.0.0.7:80".parse()?);
-//! drop(picked);
-//!
-//! two.stop().await?; // leaves gracefully; to peers, a drop looks like a crash
-//! one.stop().await?;
-//! # Ok(())
-//! # }
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(tour())?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
+//!     config.seeds = vec![one.local_node().address.to_string()];
+//!     config.identity = Some(authority.issue(&NodeId::new("lb-2")?)?);
+//!     let two = Cluster::new(config)?;
+//!     let weights: Map<u32> = two.map("weights")?;
+//!     two.start().await?;
+//!     two.wait_synced(std::time::Duration::from_secs(30)).await?;
+//!     assert_eq!(weights.get("web-7").as_deref(), Some(&50));
+//!     Ok(())
+//! }
 //! ```
 //!
 //! # Next steps
 //!
 //! | to | use |
 //! |---|---|
+//! | share state of your own | [`Map`], [`NodeMap`], or the records of [`state`] |
+//! | see the members, and share work among them | [`Cluster::members`], [`Cluster::events`], [`Cluster::explain`] |
 //! | balance requests | [`lb::Pool`], from a [`lb::Fleet`] |
 //! | share health, circuits, drains, rate limits, connections, counters | [`lb`] |
 //! | configure a node | [`Config`], in code or from a file |
 //! | manage certificates, and let hosts join with a token | [`certs`] |
-//! | share state of your own | [`state`] |
-//! | inspect membership | [`Cluster::alive_nodes`], [`Cluster::events`], [`Cluster::explain`] |
 //! | message one node | [`Cluster::send`], [`Cluster::request`], [`Cluster::on_message`] |
 //! | serve `phalanx members`, `phalanx drain` and other commands | `phalanx::control` |
 //! | monitor a node | [`stats`] |
@@ -223,7 +200,7 @@ pub mod certs {
 }
 
 pub mod state {
-    //! Shared state of your own. A record ([`SyncableState`]) has a [`StateType`], a key and a [`Value`].
+    //! The records beneath a [`Map`](crate::Map). A record ([`SyncableState`]) has a [`StateType`], a key and a [`Value`].
     //!
     //! | to | use |
     //! |---|---|
@@ -272,9 +249,12 @@ pub mod for_command {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[cfg(all(feature = "control", feature = "testing", feature = "tower"))]
+    #[cfg(feature = "testing")]
     #[doc = include_str!("../docs/library.md")]
     struct Library;
+    #[cfg(all(feature = "control", feature = "tower"))]
+    #[doc = include_str!("../docs/balancer.md")]
+    struct Balancer;
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
 }

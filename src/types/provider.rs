@@ -41,7 +41,8 @@ pub trait SeedSource: Send + Sync + 'static {
     fn seeds(&self) -> Vec<String>;
 }
 
-/// A component whose state is replicated: it supplies its own records and receives those of other nodes.
+/// A component whose state is replicated: it supplies its own records and receives those of other nodes. For values by
+/// key, a [`Map`](crate::Map) is simpler.
 ///
 /// Its methods run on a thread of the provider's own, one call at a time: a provider that blocks delays only
 /// itself, and one that panics is caught, logged, counted, and called again for the next batch. All of them
@@ -55,6 +56,16 @@ pub trait SeedSource: Send + Sync + 'static {
 /// /// Weights of backends, as some node has set them.
 /// #[derive(Default)]
 /// struct Weights(Mutex<BTreeMap<String, u32>>);
+///
+/// impl Weights {
+///     /// A provider applies the program's own writes itself. The lock keeps a peer's from coming in between.
+///     fn set(&self, cluster: &Cluster, backend: &str, weight: u32) -> Result<(), phalanx::Error> {
+///         let mut weights = self.0.lock().unwrap();
+///         cluster.broadcast("weights", backend, &weight)?.ok_or(phalanx::Error::NotRunning)?;
+///         weights.insert(backend.into(), weight);
+///         Ok(())
+///     }
+/// }
 ///
 /// impl StateProvider for Weights {
 ///     fn provider_type(&self) -> StateType {
