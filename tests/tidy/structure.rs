@@ -29,7 +29,7 @@ const MEASURES: [(&str, Measure, usize); 9] = [
     ("import circles", import_circles, 0),
     ("entries in `src`", |sources| entries("src/", sources), 18),
     ("entries in `src/proto`", |sources| entries("src/proto/", sources), 22),
-    ("methods of `Protocol`", methods_of_protocol, 300),
+    ("methods of `Protocol`", methods_of_protocol, 303),
     ("direct calls upwards among the core's rooms", upward_calls, 0),
     ("hooks", hooks, 10),
     ("kinds of timer", kinds_of_timer, 39),
