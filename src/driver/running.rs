@@ -43,6 +43,7 @@ use crate::{
     types::error::OneLine,
     util::{
         clock,
+        step_lock::StepLock,
         sync::{DeferredLogs, lock},
     },
     wire::CloseCode,
@@ -90,7 +91,7 @@ pub(crate) struct Running {
     driver: Weak<Driver>,
     pub(super) run_id: u64,
     pub(super) clock: CoreClock,
-    core: Mutex<Option<Core>>,
+    core: StepLock<Option<Core>>,
     pub(super) last_stream: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
     pub(super) asked: Mutex<SeedWakers>,
@@ -214,7 +215,7 @@ impl Running {
             driver: Arc::downgrade(driver),
             run_id,
             clock,
-            core: Mutex::new(Some(core)),
+            core: StepLock::new(Some(core)),
             last_stream: AtomicU64::new(0),
             peers: Arc::clone(&driver.peers),
             asked: Mutex::default(),
@@ -280,7 +281,7 @@ impl Running {
     /// Refuses all further commands.
     #[cfg(unix)]
     pub(super) fn seal(&self) {
-        if let Some(core) = &mut *lock(&self.core) {
+        if let Some(core) = &mut *self.core.lock() {
             core.is_sealed = true;
         }
     }
@@ -300,7 +301,7 @@ impl Running {
         may: impl FnOnce(&Core) -> bool,
         input: impl FnOnce(&mut Core, Now) -> R,
     ) -> Option<R> {
-        let mut slot = lock(&self.core);
+        let mut slot = self.core.lock();
         let core = slot.as_mut().filter(|core| may(core))?;
         let now = core.now(self.clock);
         let result = input(core, now);
@@ -319,7 +320,7 @@ impl Running {
 
     /// Polls the timer. Yields `true` when it rings, and `false` once the run has ended.
     fn poll_alarm(&self, cx: &mut Context<'_>) -> Poll<bool> {
-        let mut slot = lock(&self.core);
+        let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else { return Poll::Ready(false) };
         ready!(core.alarm.as_mut().poll(cx));
         core.armed = None;
@@ -373,7 +374,7 @@ impl Running {
 
     /// Reads from the core. `None` once the run has ended.
     pub(super) fn read<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
-        lock(&self.core).as_ref().map(|core| read(&core.protocol))
+        self.core.lock().as_ref().map(|core| read(&core.protocol))
     }
 
     /// Whether the runtime has stopped running the node's tasks.
@@ -537,7 +538,7 @@ impl Running {
     }
 
     pub(super) fn transport(&self) -> Option<Transport> {
-        lock(&self.core).as_ref().map(|core| core.transport.clone())
+        self.core.lock().as_ref().map(|core| core.transport.clone())
     }
 
     pub(super) fn remote_of(&self, node: &NodeId) -> Option<SocketAddr> {
@@ -547,7 +548,7 @@ impl Running {
     /// The name, length and peak since the last call of each protocol and transport queue.
     #[cfg(feature = "metrics")]
     pub(super) fn queues(&self) -> Vec<(&'static str, usize, usize)> {
-        let mut slot = lock(&self.core);
+        let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else { return Vec::new() };
         let longest = std::mem::take(&mut core.longest);
         let own = core.protocol.queues().into_iter().zip(longest);
@@ -638,7 +639,7 @@ impl Running {
     pub(super) fn kill(&self) {
         // First, so that `RuntimeGuard` does not mistake this for a runtime shutdown.
         let tasks = lock(&self.tasks).take();
-        let core = lock(&self.core).take();
+        let core = self.core.lock().take();
         for task in tasks.into_iter().flatten() {
             task.abort();
         }

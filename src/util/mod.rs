@@ -5,10 +5,13 @@ pub mod backoff;
 pub(crate) mod clock;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "`for_command` exports it"))]
 pub mod files;
+#[cfg(feature = "bench")]
+pub(crate) mod hold_probe;
 pub(crate) mod human;
 pub(crate) mod log_backoff;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
 pub mod shown;
+pub(crate) mod step_lock;
 pub(crate) mod sync;
 #[cfg(any(feature = "cli", all(feature = "control", unix)))]
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]

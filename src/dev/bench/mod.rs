@@ -1,5 +1,5 @@
 //! Exposes internals to the instruction counts in `tools`: a store, encoded records, a protocol core in a cluster
-//! (`Hub`) and two that pass many records (`Pair`).
+//! (`Hub`) and two that pass many records (`Pair`). `probe_holds` lets a benchmark time the lock of the core.
 //! Behind the feature `bench`; not stable API.
 
 mod hub;
@@ -8,6 +8,7 @@ mod pair;
 use bytes::Bytes;
 
 pub use self::{hub::Hub, pair::Pair};
+pub use crate::util::hold_probe::probe_holds;
 use crate::{
     NodeId, Options, StateType,
     proto::{

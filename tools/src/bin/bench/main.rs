@@ -7,6 +7,7 @@
 #[expect(clippy::unwrap_used, reason = "this is a part of the tests' harness")]
 mod flood;
 mod floods;
+mod holds;
 mod limits;
 mod map;
 #[path = "../../../../tests/support/mint.rs"]
@@ -36,6 +37,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 
 const USAGE: &str = "\
 usage: bench floods [NODES SECONDS]
+       bench holds [RECORDS SIGNED]
        bench limits [checks|faults]
        bench map [KEYS]
        bench profile publisher|relay|joiner|idle [SECONDS]
@@ -50,6 +52,7 @@ fn main() -> Fallible<()> {
     match words[..] {
         ["floods", ref rest @ ..] => floods::run(number(rest, 0, 16)?, number(rest, 1, 20)?),
         ["flooded-node", dir, name, seed] => floods::node(&processes::Role::new(dir, name, seed)),
+        ["holds", ref rest @ ..] => holds::run(number(rest, 0, 1_000_000)?, number(rest, 1, 50_000)?),
         ["limits"] => limits::run(None),
         ["limits", part @ ("checks" | "faults")] => limits::run(Some(part)),
         ["map", ref rest @ ..] => map::run(number(rest, 0, 1_000_000)?),
