@@ -11,8 +11,8 @@ use bytes::Bytes;
 use crate::{
     Error, NodeId,
     driver::{CloseInfo, direct, running::Running},
-    net::{Closed, ConnectionInfo, Reply, Taker, TransportHost, Way},
-    proto::Protocol,
+    net::{Closed, ConnectionInfo, HostWork, Reply, Taker, TransportHost, Way},
+    proto::{Now, Protocol, SignedRecords, VerifiedSignatures},
     types::error::OneLine,
     util::{clock, sync::lock},
     wire::{
@@ -20,6 +20,9 @@ use crate::{
         hello::{Introduction, VERSION_MAX, VERSION_MIN},
     },
 };
+
+/// A packet of this length is a step of a long job. A shorter one is not worth a wait for another thread to wake up.
+const BULK_FROM: usize = 2 * 1024;
 
 /// The transport's reference to the run; weak, because the run owns the transport.
 struct RunHost(Mutex<Option<Weak<Running>>>);
@@ -41,6 +44,46 @@ impl RunHost {
         let run = lock(&self.0).as_ref().and_then(Weak::upgrade);
         run.filter(|run| !run.has_retired())
     }
+
+    /// Verifies the signatures in a peer's packet, and then has `input` pass the packet to the core. Returns the number
+    /// of records in it.
+    async fn receive(
+        &self,
+        way: &'static str,
+        from: &NodeId,
+        packet: &Bytes,
+        input: impl FnOnce(&mut Protocol, Now),
+    ) -> u64 {
+        let Some(run) = self.run() else { return 0 };
+        let mut verified = verify_unlocked(&run, from, packet).await;
+        if packet.len() >= BULK_FROM {
+            run.give_way();
+        }
+        if run.has_retired() {
+            return 0;
+        }
+        let taken = run.take(way, |protocol, now| verified.lend(protocol, |protocol| input(protocol, now)));
+        run.turn.yield_if_over().await;
+        taken
+    }
+}
+
+/// Verifies the signatures of a packet's new records, up to the first forgery, without the core's lock.
+pub(super) async fn verify_unlocked(run: &Running, from: &NodeId, packet: &Bytes) -> VerifiedSignatures {
+    let mut verified = VerifiedSignatures::default();
+    if run.signs_nothing {
+        return verified;
+    }
+    let Some(records) = SignedRecords::find(packet) else { return verified };
+    let checks = run.step(|protocol, now| records.select(protocol, from, now));
+    for check in checks.unwrap_or_default() {
+        run.turn.yield_if_over().await;
+        run.turn.note_verification();
+        if !verified.verify(&*run.crypto, &run.cluster, check) {
+            break;
+        }
+    }
+    verified
 }
 
 impl TransportHost for RunHost {
@@ -138,13 +181,23 @@ impl TransportHost for RunHost {
         }
     }
 
-    fn message(&self, from: &NodeId, bytes: Bytes, way: Way) -> usize {
-        let Some(run) = self.run() else { return 0 };
-        let taken = run.take("message", |protocol, now| match way {
-            Way::Datagram => protocol.handle_datagram(from, &bytes, now),
-            Way::Stream => protocol.handle_message(from, &bytes, now),
-        });
-        usize::try_from(taken).unwrap_or(usize::MAX)
+    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, way: Way) -> HostWork<'a, usize> {
+        Box::pin(async move {
+            let input = |protocol: &mut Protocol, now| match way {
+                Way::Datagram => protocol.handle_datagram(from, &bytes, now),
+                Way::Stream => protocol.handle_message(from, &bytes, now),
+            };
+            let taken = self.receive("message", from, &bytes, input).await;
+            usize::try_from(taken).unwrap_or(usize::MAX)
+        })
+    }
+
+    fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> HostWork<'a, ()> {
+        Box::pin(async move {
+            let event = StreamEvent::Frame(bytes.clone());
+            let input = |protocol: &mut Protocol, now| protocol.handle_stream(peer, stream, event, now);
+            self.receive("exchange", peer, &bytes, input).await;
+        })
     }
 
     fn part_of_message(&self, from: &NodeId) {
@@ -155,6 +208,7 @@ impl TransportHost for RunHost {
 
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent) {
         if let Some(run) = self.run() {
+            run.give_way(); // each frame that is sent has the core build the next
             run.take("exchange", |protocol, now| protocol.handle_stream(peer, stream, event, now));
         }
     }

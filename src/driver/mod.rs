@@ -56,6 +56,7 @@ mod stats;
 mod tests;
 mod threads;
 mod transitions;
+mod turns;
 #[cfg(unix)]
 mod upgrade;
 mod vanished;

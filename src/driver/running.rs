@@ -36,6 +36,7 @@ use crate::{
         log, operator,
         routes::{self, AddressHints},
         saved_lists::UnsavedLists,
+        turns::WorkTurn,
     },
     identity::{InForce, Policy},
     net::{NetConfig, Transport, TransportHost},
@@ -92,6 +93,9 @@ pub(crate) struct Running {
     pub(super) run_id: u64,
     pub(super) clock: CoreClock,
     core: StepLock<Option<Core>>,
+    pub(super) turn: WorkTurn,
+    /// No type of records is signed. That cannot change during a run.
+    pub(super) signs_nothing: bool,
     pub(super) last_stream: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
     pub(super) asked: Mutex<SeedWakers>,
@@ -186,6 +190,7 @@ impl Running {
             None => routes::at_start(bound, &setup.checked.seeds),
         };
         let settings = driver.protocol_config(net.cluster.clone(), advertised, epoch);
+        let signs_nothing = settings.signs_nothing();
         let mut protocol = Protocol::new(
             settings,
             Arc::clone(&crypto) as Arc<dyn CoreCrypto>,
@@ -216,6 +221,8 @@ impl Running {
             run_id,
             clock,
             core: StepLock::new(Some(core)),
+            turn: WorkTurn::default(),
+            signs_nothing,
             last_stream: AtomicU64::new(0),
             peers: Arc::clone(&driver.peers),
             asked: Mutex::default(),
@@ -294,6 +301,11 @@ impl Running {
     /// Passes one input to the core and performs its outputs. `None` once the run has ended.
     pub(super) fn step<R>(&self, input: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
         self.step_if(|_| true, |core, now| input(&mut core.protocol, now))
+    }
+
+    /// Lets a thread that waits for the core go first. A long job calls this before each of its steps.
+    pub(super) fn give_way(&self) {
+        self.core.give_way();
     }
 
     fn step_if<R>(
@@ -448,6 +460,7 @@ impl Running {
                 }
             }
             Output::Change(change) => {
+                self.turn.note_change();
                 driver.publish_change(&change);
                 if let Some(record) = operator::written(&core.protocol, &change)
                     && let Some(worker) = driver.providers.apply(record.into())

@@ -2,6 +2,7 @@
 
 mod absences;
 mod links;
+mod long_jobs;
 mod slow_key;
 
 use std::{

@@ -49,6 +49,7 @@ mod tls;
 use std::{
     net::{IpAddr, SocketAddr},
     ops::ControlFlow,
+    pin::Pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -122,6 +123,9 @@ pub(crate) struct NetConfig {
     pub(crate) has_zone: bool,
 }
 
+/// The host's work on a message or frame, which may yield. The transport awaits it before it reads the next one.
+pub(crate) type HostWork<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
 /// Receives the transport's events, on the transport's tasks. Methods must not block. They may call the transport,
 /// which holds no lock meanwhile and never calls back from its own methods.
 pub(crate) trait TransportHost: Send + Sync + 'static {
@@ -140,9 +144,11 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     /// Reports the answer to a `Transport::probe_port`.
     fn port_probed(&self, _peer: &NodeId, _probe: u64, _is_open: bool) {}
     /// Returns the number of records in the message.
-    fn message(&self, from: &NodeId, bytes: Bytes, way: Way) -> usize;
+    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, way: Way) -> HostWork<'a, usize>;
     /// More bytes of a message that takes long have arrived.
     fn part_of_message(&self, _from: &NodeId) {}
+    fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> HostWork<'a, ()>;
+    /// Reports an event of an exchange other than a frame.
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent);
     /// Accepts or refuses a direct message before its body of `size` bytes is read.
     fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply>;

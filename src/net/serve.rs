@@ -256,7 +256,7 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
             datagram = conn.connection.read_datagram(), if unread.is_none() => match datagram {
                 Ok(bytes) => {
                     read += 1;
-                    unread = take_datagram(&shared, &conn, bytes);
+                    unread = take_datagram(&shared, &conn, bytes).await;
                     was_over |= unread.is_some();
                 }
                 Err(error) => break error,
@@ -287,10 +287,10 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
 }
 
 /// Passes a datagram to the host. Returns when to read the next, if the peer is over budget.
-fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> {
+async fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> {
     shared.counters.datagrams_received.one();
     shared.counters.datagram_bytes_received.add(bytes.len());
-    let records = shared.host.message(&conn.peer, bytes, Way::Datagram);
+    let records = shared.host.message(&conn.peer, bytes, Way::Datagram).await;
     let mut budgets = lock(&conn.budgets);
     let now = clock::monotonic();
     let spent = budgets.take_datagram(now);

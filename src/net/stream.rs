@@ -152,7 +152,7 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
         match inflow.read_frame(shared, conn, &mut recv, Duration::MAX, report).await {
             Ok(Some(bytes)) => {
                 shared.counters.stream_messages_received.one();
-                let records = shared.host.message(&conn.peer, bytes, Way::Stream);
+                let records = shared.host.message(&conn.peer, bytes, Way::Stream).await;
                 let pause = lock(&conn.budgets).take_records(records, clock::monotonic());
                 if let Some(until) = pause {
                     shared.counters.records_paused.one();
@@ -418,7 +418,7 @@ impl<'a> Exchange<'a> {
                     self.note_moved(bytes.len());
                     shared.counters.frames_received.one();
                     shared.counters.frame_bytes_received.add(bytes.len());
-                    self.report(StreamEvent::Frame(bytes));
+                    shared.host.frame(&conn.peer, self.stream, bytes).await;
                     // A whole window of frames may have come: pings are answered between two of them.
                     turn.end_if_long().await;
                 }

@@ -61,7 +61,8 @@ pub(crate) trait CoreCrypto: Send + Sync {
         None
     }
 
-    /// Whether the key of `chain` signed `message`. Does not validate the chain.
+    /// Whether the key of `chain` signed `message`. Does not validate the chain. Must depend on the arguments alone,
+    /// because the host may ask in advance.
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool;
 
     /// Whether this node accepts revocation lists from the issuer.

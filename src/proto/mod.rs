@@ -57,7 +57,7 @@ pub(crate) use self::{
     crypto::{ChainTerm, CoreCrypto},
     membership::{own::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
-    records::registers::Presence,
+    records::{precheck::SignedRecords, registers::Presence, signatures::VerifiedSignatures},
     role_rules::RoleRules,
     time::{Now, Time},
 };
@@ -384,6 +384,11 @@ impl Protocol {
     #[cfg(test)]
     pub(crate) fn version_with(&self, peer: &NodeId) -> u8 {
         self.cx.version_with(peer)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn verified_in_core(&self) -> u64 {
+        self.signatures.verified_in_core
     }
 
     #[cfg(test)]

@@ -1,22 +1,67 @@
 //! The mutex of the core, which long jobs take once for each of their steps.
+//!
+//! A standard mutex is unfair: a job that locks it again at once wins over a waiter, which must first wake up. A fair
+//! one would cost a context switch for each contended read. So only long jobs give way.
 
-use std::{ops::DerefMut, sync::Mutex};
+use std::{
+    ops::DerefMut,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::util::sync::lock;
 
 pub(crate) struct StepLock<T> {
     value: Mutex<T>,
+    /// Held by the first thread that waits for `value`. Further ones wait here.
+    queue: Mutex<()>,
 }
 
 impl<T> StepLock<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Mutex::new(value) }
+        Self { value: Mutex::new(value), queue: Mutex::new(()) }
     }
 
     pub(crate) fn lock(&self) -> impl DerefMut<Target = T> {
-        let guard = lock(&self.value);
+        let guard = self.acquire();
         #[cfg(feature = "bench")]
         let guard = super::hold_probe::ProbedGuard::new(guard);
         guard
+    }
+
+    /// Blocks until the first waiting thread, if there is one, has the lock. The caller must not hold the lock.
+    pub(crate) fn give_way(&self) {
+        drop(lock(&self.queue));
+    }
+
+    fn acquire(&self) -> MutexGuard<'_, T> {
+        if let Ok(guard) = self.value.try_lock() {
+            return guard;
+        }
+        let _first = lock(&self.queue);
+        lock(&self.value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn a_waiting_thread_gets_the_lock_before_a_job_that_gives_way() {
+        let turns = StepLock::new(0);
+        for round in 1..=100 {
+            thread::scope(|scope| {
+                let step = turns.lock();
+                scope.spawn(|| *turns.lock() += 1);
+                while turns.queue.try_lock().is_ok() {
+                    thread::yield_now();
+                }
+                drop(step);
+                turns.give_way();
+                assert_eq!(*turns.lock(), round);
+            });
+        }
     }
 }

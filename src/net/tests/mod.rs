@@ -63,9 +63,13 @@ impl TransportHost for TestHost {
         self.note(format!("dial-failed {peer} {why}"));
     }
 
-    fn message(&self, from: &NodeId, bytes: Bytes, _way: Way) -> usize {
+    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, _way: Way) -> super::HostWork<'a, usize> {
         lock(&self.messages).push((from.clone(), bytes));
-        self.records.load(Relaxed)
+        Box::pin(async { self.records.load(Relaxed) })
+    }
+
+    fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> super::HostWork<'a, ()> {
+        Box::pin(async move { self.stream(peer, stream, StreamEvent::Frame(bytes)) })
     }
 
     fn stream(&self, _peer: &NodeId, stream: StreamId, event: StreamEvent) {

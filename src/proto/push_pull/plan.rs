@@ -12,7 +12,7 @@ use crate::wire::{
 };
 use crate::{NodeId, StateType};
 
-/// About a hundred signed records, whose verification blocks the core for about 10 ms.
+/// About a hundred signed records, none of which the receiver merges before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
 
 /// The unsent part of the delta.

@@ -5,6 +5,7 @@
 //! - `retirement`: when ended epochs are forgotten.
 //! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this takes.
+//! - `precheck`: the signatures that the host verifies in advance.
 //! - `renewal`: new signatures after a writer's certificate has changed.
 //! - `roles`: which signers may give orders.
 //! - `old_writes`: stored records that may have been deleted, and removals before the initial sync.
@@ -14,6 +15,7 @@ pub(super) mod expiry_guesses;
 pub(super) mod intake;
 pub(super) mod old_file;
 pub(super) mod old_writes;
+pub(super) mod precheck;
 pub(super) mod registers;
 pub(super) mod renewal;
 pub(super) mod retirement;

@@ -87,15 +87,34 @@ impl RecordFault {
 
 /// How a record that must be verified relates to the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Novelty {
+pub(super) enum Novelty {
     New,
     /// It is stored, with a signature that its writer's current certificate replaces.
     Renewed,
     Known,
 }
 
+/// Valid signatures, each with the chain whose key made it and the message that it covers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VerifiedSignatures(BTreeMap<Bytes, (Bytes, Vec<u8>)>);
+
+impl VerifiedSignatures {
+    pub(super) fn insert(&mut self, chain: Bytes, message: Vec<u8>, signature: Bytes) {
+        self.0.insert(signature, (chain, message));
+    }
+
+    fn contains(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        self.0.get(signature).is_some_and(|(signer, signed)| signer == chain && signed == message)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Signatures {
+    /// The signatures of the current input that the host has verified.
+    pub(super) verified: VerifiedSignatures,
+    /// The number of signatures that the core had to verify itself.
+    #[cfg(test)]
+    pub(in crate::proto) verified_in_core: u64,
     pub(in crate::proto) chains: WriterChains,
     pub(super) backoff: KeyBackoff,
     pub(super) queue: SigningQueue,
@@ -257,7 +276,12 @@ impl Protocol {
             return Err(RecordFault::Unproved);
         };
         let message = signed_message(&self.cx.config.cluster, batch, record, proof, &value);
-        if !self.crypto.is_by(&chain, &message, &proof.signature) {
+        let is_verified = self.signatures.verified.contains(&chain, &message, &proof.signature);
+        #[cfg(test)]
+        {
+            self.signatures.verified_in_core += u64::from(!is_verified);
+        }
+        if !is_verified && !self.crypto.is_by(&chain, &message, &proof.signature) {
             limit.take(from, now.time);
             return Err(RecordFault::Forged);
         }
@@ -292,7 +316,7 @@ impl Protocol {
 }
 
 /// Decodes a record's proof; `None` if the record passes without a verification.
-fn proof_to_verify(
+pub(super) fn proof_to_verify(
     store: &Store,
     members: &Members,
     of: &StateType,
@@ -329,7 +353,7 @@ pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
 }
 
 /// The digest of the value that a signature covers. A lease carries it, since an expired record has lost its value.
-fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof: &Proof) -> Option<Bytes> {
+pub(super) fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof: &Proof) -> Option<Bytes> {
     let sent = crypto.digest(&record.value);
     match &proof.lease {
         None if record.deleted || record.ttl_ms.is_none() => Some(sent),

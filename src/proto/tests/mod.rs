@@ -11,6 +11,7 @@ mod membership;
 mod models;
 mod old_writes;
 mod overload;
+mod precheck;
 mod push_pull;
 mod reconfigure;
 mod relays;

@@ -34,11 +34,16 @@ pub(super) struct Renewable {
     judged: AtomicU64,
     refuses: AtomicU64,
     slow: AtomicU64,
+    distrusts: AtomicU64,
 }
 
 impl Renewable {
     pub(super) fn renew(&self) {
         self.generation.fetch_add(1, SeqCst);
+    }
+
+    pub(super) fn distrust_all(&self) {
+        self.distrusts.store(1, SeqCst);
     }
 
     fn name(&self) -> String {
@@ -70,7 +75,7 @@ impl CoreCrypto for Renewable {
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
         self.judged.fetch_add(1, SeqCst);
-        self.seal.has_issued(node, chain)
+        self.distrusts.load(SeqCst) == 0 && self.seal.has_issued(node, chain)
     }
 
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
@@ -99,6 +104,7 @@ fn renewable_in(cluster: &str, name: &str, signed: Signed) -> (Protocol, Arc<Ren
         judged: AtomicU64::new(0),
         refuses: AtomicU64::new(0),
         slow: AtomicU64::new(0),
+        distrusts: AtomicU64::new(0),
     };
     let keys = Arc::new(keys);
     let mut config = config(name);
@@ -166,7 +172,7 @@ fn named(core: &mut Protocol) -> Vec<String> {
 }
 
 /// Cores `a`, `b` and the relay `m`, all requiring signatures.
-fn three() -> (Protocol, Protocol, Protocol) {
+pub(super) fn three() -> (Protocol, Protocol, Protocol) {
     let (mut a, mut b, mut m) = (signing("a"), signing("b"), signing("m"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut m, at(0));

@@ -16,9 +16,10 @@ mod status;
 use std::{collections::BTreeSet, time::Duration};
 
 use self::{disputes::Disputes, orphans::Orphans, rights::RightsCache, status::PublishedSetting};
+use super::writer_chains::WriterChains;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::role_rules::{FORGET_TYPE, permits};
-use crate::proto::{Context, Now, Protocol, Store, Timer};
+use crate::proto::{Context, CoreCrypto, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
 use crate::{Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value};
@@ -41,6 +42,20 @@ pub(in crate::proto) struct OrderGuard {
 }
 
 impl OrderGuard {
+    /// Whether the rights of an order's signer are known, and do not cover the order.
+    pub(super) fn refuses_signer(
+        &mut self,
+        cx: &Context,
+        crypto: &dyn CoreCrypto,
+        chains: &WriterChains,
+        signer: &(NodeId, u64),
+        of: &StateType,
+        order: &WireRecord,
+    ) -> bool {
+        let rights = self.rights.of_signer(crypto, chains, &cx.members, signer);
+        rights.is_some() && rights::judge(rights, of.as_str(), order.timestamp_ms).is_err()
+    }
+
     /// Whether peers would accept an order of this type from this node.
     fn has_grant(&self, name: &str, now: Now) -> bool {
         rights::judge(self.own.as_ref(), name, now.wall_ms).is_ok()

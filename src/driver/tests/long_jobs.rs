@@ -1,0 +1,98 @@
+//! Long jobs keep their cryptography outside the core's lock, and let the program's tasks run between their steps.
+
+use std::{future::poll_fn, pin::pin, time::Duration};
+
+use futures_util::StreamExt as _;
+
+use super::{id, started, until, world};
+use crate::{
+    Cluster, Config, Sign, SyncableState, Value,
+    driver::host::verify_unlocked,
+    net::memory::Weather,
+    proto::{
+        Protocol,
+        snapshot::{Slice, Written},
+    },
+};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
+    let value = Value::encode(&[0_u8; 32]).unwrap();
+    let keys = (0..count).map(|number| format!("{number:016}"));
+    keys.map(|key| SyncableState::new("routes", key, value.clone(), writer.next_version(), writer.node_id()))
+        .collect()
+}
+
+fn stored(node: &Cluster) -> u64 {
+    node.driver().read(|core| core.counters().records_held).unwrap()
+}
+
+async fn signing(config: Config) -> Cluster {
+    started(Config { sign: Sign::All, ..config }).await
+}
+
+/// Watches the records in a task. Returns the most that were stored but not yet read.
+fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
+    let mut changes = node.watch(&"routes".into());
+    let node = node.clone();
+    tokio::spawn(async move {
+        let mut lag = 0;
+        for read in 0..count {
+            assert!(changes.next().await.unwrap().record().is_some(), "the watch has lagged");
+            lag = lag.max(stored(&node) - read);
+        }
+        lag
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn relayed_and_synced_records_are_verified_outside_the_lock() {
+    let world = world(Weather::default());
+    let writer = signing(world.config("n1", 1, &[])).await;
+    let peer = signing(world.config("n2", 2, &[1])).await;
+    peer.wait_synced(LIMIT).await.unwrap();
+    // A datagram, and then batches on a stream.
+    for count in [1, 300] {
+        writer.broadcast_many(records(&writer, count)).unwrap();
+        until("the peer has the records", || stored(&peer) == count).await;
+    }
+    // With a new certificate in the writer's claim, the old one comes in the frame of the first records.
+    writer.stop().await.unwrap();
+    let restarted = signing(world.config("n1", 1, &[2])).await;
+    until("the joiner has the records", || stored(&restarted) == 300).await;
+    for node in [peer, restarted] {
+        assert_eq!(node.driver().read(Protocol::verified_in_core), Some(0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_verification_of_a_packet_yields_after_eight_signatures() {
+    let world = world(Weather::default());
+    let writer = signing(world.config("n1", 1, &[])).await;
+    writer.broadcast_many_flushed(records(&writer, 80), LIMIT).await.unwrap();
+    let save = |core: &mut Protocol, now| core.snapshot_slice(&"routes".into(), &mut Written::default(), now);
+    let Some(Slice::Last(packet)) = writer.driver().command(save) else { panic!("the records fit a slice") };
+    let node = signing(world.config("n2", 2, &[])).await;
+    let (run, from) = (node.driver().run().unwrap(), id("n1"));
+    let mut verifying = pin!(verify_unlocked(&run, &from, &packet));
+    let mut turns = 0;
+    poll_fn(|cx| {
+        turns += 1;
+        verifying.as_mut().poll(cx)
+    })
+    .await;
+    assert_eq!(turns, 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_gets_a_turn_after_each_frame_of_a_sync() {
+    let world = world(Weather::default());
+    let writer = world.node(1).await;
+    writer.broadcast_many_flushed(records(&writer, 20_000), LIMIT).await.unwrap();
+    let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
+    let lag = greatest_lag(&joiner, 20_000);
+    joiner.start().await.unwrap();
+    let lag = lag.await.unwrap();
+    assert!(lag <= 1_024, "{lag}");
+}

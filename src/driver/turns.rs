@@ -1,0 +1,33 @@
+//! Makes a node's long jobs yield to the program's tasks, with which they share the runtime's workers.
+//!
+//! Work is counted rather than timed, so that the readers of changes get their turns on paused time too.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use tokio::task::yield_now;
+
+/// The work between two yields, in changes. A longer turn fills the queues of readers, and delays other tasks.
+const TURN: usize = 256;
+/// The work of verifying a signature.
+const VERIFICATION: usize = TURN / 8;
+
+/// The work that a node's tasks have done since one of them yielded.
+#[derive(Default)]
+pub(super) struct WorkTurn(AtomicUsize);
+
+impl WorkTurn {
+    pub(super) fn note_change(&self) {
+        self.0.fetch_add(1, Relaxed);
+    }
+
+    pub(super) fn note_verification(&self) {
+        self.0.fetch_add(VERIFICATION, Relaxed);
+    }
+
+    pub(super) async fn yield_if_over(&self) {
+        if self.0.load(Relaxed) >= TURN {
+            self.0.store(0, Relaxed);
+            yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Lets the host verify the signatures in a packet before it passes the packet to the core, and so outside its lock.
+//!
+//! The host learns only that a key has signed a message, which no change of trust or state can make untrue. The core
+//! still judges each chain, grant and rate limit when it merges, and verifies any signature that the host has not.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::signatures::{RecordPath, VerifiedSignatures, proof_to_verify, signed_digest};
+use super::signing::signed_message;
+use crate::proto::membership::table::stored_claim::chain_hash;
+use crate::proto::store::Precedence;
+use crate::proto::{CoreCrypto, Now, Protocol};
+use crate::wire::{Chain, Malformed, Proof, RecordBatch, WireRecord, codec, kind, limits};
+use crate::{NodeId, StateType};
+
+/// The signed records of a message or frame, and the chains that came with them.
+#[derive(Default)]
+pub(crate) struct SignedRecords {
+    batches: Vec<RecordBatch>,
+    chains: BTreeMap<u64, Bytes>,
+}
+
+/// A signature that the core expects to need.
+pub(crate) struct Precheck<'a> {
+    batch: &'a RecordBatch,
+    record: &'a WireRecord,
+    proof: Proof,
+    chain: Bytes,
+}
+
+impl SignedRecords {
+    /// Decodes a packet; `None` if it has no signed record, or is malformed, which the core will report.
+    pub(crate) fn find(packet: &Bytes) -> Option<Self> {
+        let mut found = Self::default();
+        for (kind, body) in codec::parts(packet).ok()? {
+            if kind != kind::SPREAD {
+                found.add(kind, &body).ok()?;
+                continue;
+            }
+            let (_, payload) = codec::head_and_rest(&body).ok()?;
+            for (kind, body) in codec::bare_parts(&payload).ok()? {
+                found.add(kind, &body).ok()?;
+            }
+        }
+        (!found.batches.is_empty()).then_some(found)
+    }
+
+    /// Selects the signatures of new and renewed records. Does no cryptography for a record.
+    pub(crate) fn select(&self, core: &mut Protocol, from: &NodeId, now: Now) -> Vec<Precheck<'_>> {
+        let mut checks = Vec::new();
+        if !core.swim.report_limit.has_token(from, now.time) {
+            return checks;
+        }
+        for batch in &self.batches {
+            if let Some(of) = core.store.kept_type(&batch.state_type)
+                && core.cx.config.signs(of.as_str())
+            {
+                let records = batch.records.iter();
+                checks.extend(records.filter_map(|record| self.check_of(core, &of, batch, record, now)));
+            }
+        }
+        checks
+    }
+
+    fn add(&mut self, kind: u8, body: &Bytes) -> Result<(), Malformed> {
+        match kind {
+            kind::RECORDS => {
+                let batch = codec::decode_records(body)?;
+                if batch.records.iter().any(|record| !record.proof.is_empty()) {
+                    self.batches.push(batch);
+                }
+            }
+            kind::CHAIN => {
+                let Chain { chain, .. } = codec::decode(body)?;
+                if chain.len() <= limits::CHAIN_LEN_MAX {
+                    self.chains.insert(chain_hash(&chain), chain);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check_of<'a>(
+        &self,
+        core: &mut Protocol,
+        of: &StateType,
+        batch: &'a RecordBatch,
+        record: &'a WireRecord,
+        now: Now,
+    ) -> Option<Precheck<'a>> {
+        let Protocol { cx, store, signatures, guard, crypto, unknown, .. } = core;
+        // A known record is left to the core, which charges its verification to the sender's rate limit.
+        let (proof, _) =
+            proof_to_verify(store, &cx.members, of, batch, record, RecordPath::Direct).ok()??;
+        let signer = (batch.source.clone(), proof.chain_hash);
+        if unknown.has_met(&signer.0, signer.1, now.time) {
+            return None;
+        }
+        // A peer offers such orders in every exchange, and the core drops them unverified.
+        if cx.config.roles.enforces(of.as_str())
+            && (store.precedence(of, batch, record, now) != Precedence::Wins
+                || guard.refuses_signer(cx, &**crypto, &signatures.chains, &signer, of, record))
+        {
+            return None;
+        }
+        let known = signatures.chains.get(&cx.members, &signer);
+        let chain = known.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
+        Some(Precheck { batch, record, proof, chain })
+    }
+}
+
+impl VerifiedSignatures {
+    /// Verifies a signature, and keeps it if it is valid. After `false` the host must leave the rest of the packet to the
+    /// core, whose rate limit bounds the verifications that a forger can waste.
+    pub(crate) fn verify(&mut self, crypto: &dyn CoreCrypto, cluster: &str, check: Precheck<'_>) -> bool {
+        let Precheck { batch, record, proof, chain } = check;
+        let Some(value) = signed_digest(crypto, record, &proof) else { return false };
+        let message = signed_message(cluster, batch, record, &proof, &value);
+        let is_valid = crypto.is_by(&chain, &message, &proof.signature);
+        if is_valid {
+            self.insert(chain, message, proof.signature);
+        }
+        is_valid
+    }
+
+    /// Runs one input, in which the core does not verify these signatures again.
+    pub(crate) fn lend(&mut self, core: &mut Protocol, input: impl FnOnce(&mut Protocol)) {
+        std::mem::swap(self, &mut core.signatures.verified);
+        input(core);
+        std::mem::swap(self, &mut core.signatures.verified);
+    }
+}
