@@ -191,6 +191,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     for of in types {
         let mut written = Written::default();
         loop {
+            run.give_way();
             let slice = run.step(|protocol, now| protocol.snapshot_slice(&of, &mut written, now));
             match slice.ok_or_else(over)? {
                 Slice::Some(slice) => out.slice(&slice)?,
@@ -232,6 +233,7 @@ impl SavedState {
         let written_ms = self.summary.written_ms;
         let mut refused = Refused::default();
         for slice in &self.slices {
+            run.give_way();
             let taken = run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
             if let Some(Err(fault)) = taken {
                 tracing::warn!(

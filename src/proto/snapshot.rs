@@ -11,8 +11,8 @@ use crate::proto::{Context, Effect, EntryKey, Now, Protocol, Ranges, Store, Vect
 use crate::wire::{Chain, Covers, Dots, Malformed, Packet, RecordBatch, SpentDates, codec, kind};
 use crate::{NodeId, StateType};
 
-/// Record bytes per slice; bounds how long the core is blocked.
-const SLICE_LEN: usize = 256 * 1024;
+/// Record bytes per slice; bounds how long a save or a restore blocks the core.
+const SLICE_LEN: usize = 64 * 1024;
 
 /// Progress of one type's snapshot.
 #[derive(Default)]

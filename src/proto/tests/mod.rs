@@ -3,6 +3,7 @@
 mod ages;
 mod backlog;
 mod bad_input;
+mod bounded_steps;
 mod distrust;
 mod full_links;
 mod helpers;
