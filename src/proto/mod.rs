@@ -67,7 +67,8 @@ use self::{
     membership::{Swim, links::seeds::Answer, wrong_clocks::WrongClocks},
     push_pull::{PushPull, bootstrap::Bootstrap},
     records::{
-        Restored, renewal::Renewal, retirement::Retirement, roles::OrderGuard, signatures::Signatures,
+        Restored, cleanup, renewal::Renewal, retirement::Retirement, roles::OrderGuard,
+        signatures::Signatures,
     },
     revocation_lists::Lists,
     store::StoreConfig,
@@ -222,8 +223,14 @@ impl Protocol {
             Timer::AskNext => self.ask_next(),
             Timer::Confirm(ticket) => self.ask_again(ticket),
             Timer::Leave => self.swim.leave.end(&mut self.cx.io),
-            Timer::Expire => self.expire(),
-            Timer::Purge => self.purge(),
+            Timer::Expire => {
+                self.expire();
+                cleanup::pace_expiry(&mut self.cx, &self.store);
+            }
+            Timer::Purge => {
+                self.purge();
+                cleanup::collect_page(&mut self.cx, &mut self.store, &mut self.restored.writes);
+            }
             Timer::Deferred => self.write_deferred(),
             Timer::Resend => self.resend_page(),
             Timer::PullRenewals => self.pull_renewals(),
@@ -254,9 +261,8 @@ impl Protocol {
         self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
-        self.store.collect(now);
         self.store.collect_guarded(now);
-        self.restored.writes.note_collected(&self.store, &self.cx.members);
+        cleanup::collect_page(&mut self.cx, &mut self.store, &mut self.restored.writes);
         self.retire_epochs();
         self.renewal.find_outdated(&mut self.cx, &self.store);
         self.lists.sweep(now);

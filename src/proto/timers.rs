@@ -66,7 +66,7 @@ pub(crate) enum Timer {
     Leave,
     /// A record's time to live ends.
     Expire,
-    /// Drop the next page of records deleted without a tombstone.
+    /// Drop the next page of records deleted without a tombstone, and of tombstones that are due.
     Purge,
     /// Re-sign the next page of local records.
     Resend,

@@ -2,7 +2,7 @@
 //!
 //! - `writes`: local writes. `registers`: reads, reports of changes, and which records of dead members stay visible.
 //! - `intake`: records from peers.
-//! - `retirement`: when ended epochs are forgotten.
+//! - `retirement`: when ended epochs are forgotten. `cleanup`: the pace of expiry and of tombstone collection.
 //! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this takes.
 //! - `precheck`: the signatures that the host verifies in advance.
@@ -11,6 +11,7 @@
 //! - `old_writes`: stored records that may have been deleted, and removals before the initial sync.
 //! - `old_file`: state files that are older than the cluster's memory. `expiry_guesses`: times to live after a restart.
 
+pub(super) mod cleanup;
 pub(super) mod expiry_guesses;
 pub(super) mod intake;
 pub(super) mod old_file;

@@ -17,12 +17,14 @@ impl Store {
         self.tables.values().filter_map(RecordTable::next_expiry).min()
     }
 
-    /// Turns expired records into tombstones under the same dots, so that all nodes do so without messages.
+    /// Turns expired records into tombstones under the same dots, so that all nodes do so without messages. Takes a
+    /// page of each type, so that a mass expiry delays no other type.
     pub(crate) fn expire(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let kept = self.kept_after_its_end();
         for (state_type, table) in &mut self.tables {
             let mut interest = None;
-            while let Some((key, old)) = table.expire_next(now.time, kept) {
+            for _ in 0..PAGE {
+                let Some((key, old)) = table.expire_next(now.time, kept) else { break };
                 let old = old.to_state(state_type, &key);
                 let wanted = interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
                 if wanted.records {
@@ -75,14 +77,16 @@ impl Store {
         Fate::Ended(kept.min(longest))
     }
 
-    /// Removes due tombstones and returns their number. Their dots stay in the vector, at or below the floor.
+    /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in the vector, at or
+    /// below the floor.
     pub(crate) fn collect(&mut self, now: Now) -> usize {
         let mut collected = 0;
         for (of, table) in &mut self.tables {
             if self.roles.guards(of.as_str()) {
                 continue;
             }
-            while table.collect(now.time) {
+            let most = collected + PAGE as usize;
+            while collected < most && table.collect(now.time) {
                 collected += 1;
             }
         }

@@ -88,6 +88,7 @@ impl Protocol {
             assert!(is_set(Timer::Leave), "a leave never ends");
         }
         if let Some(at) = self.store.next_expiry() {
+            let at = at.max(self.cx.io.entered + crate::proto::records::cleanup::PAUSE);
             let set = self.cx.io.timers.at(&Timer::Expire);
             assert!(set.is_some_and(|set| set <= at), "a record outlives its time: {at:?}, {set:?}");
         }
