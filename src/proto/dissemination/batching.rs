@@ -6,6 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 
 use super::{BATCH_LEN, BULK_FROM, BULK_LEN, Batch, Spreader};
+use crate::proto::records::signing::{SIGNED_MAX, sign_ahead};
 use crate::proto::{Protocol, Store, Time, Timer, store::SendLane};
 use crate::wire::{Packet, kind, packed};
 
@@ -15,8 +16,11 @@ const BATCH_TIME: Duration = Duration::from_millis(1);
 const BULK_AHEAD: usize = 6 * BULK_LEN;
 /// The most batches per flush, which bounds how long it blocks the core; the rest follows after `BATCH_TIME`.
 const FLUSH_MAX: usize = 32;
-/// Roughly the most records signed per flush, which blocks the core for about 7 ms.
-const SIGNED_MAX: u64 = 256;
+/// A flush also ends after this many records, of which a bulk batch has hundreds.
+const RECORDS_MAX: u64 = 1_024;
+/// The most flushes for which a bulk batch waits to be signed. That is enough for the smallest records. Without a limit,
+/// keys that change faster than they are signed would never be sent.
+const SIGNING_STEPS_MAX: usize = 9;
 /// Above this many unacknowledged hand-offs, new writes wait in the outbox, which keeps only a key's latest value.
 const PENDING_MAX: usize = 4_096;
 
@@ -28,6 +32,8 @@ pub(super) struct Batcher {
     number: u64,
     /// Local bulk batches, in flight until all their hand-offs end or one is reviewed.
     bulk: Vec<Weak<Batch>>,
+    /// The flushes that have signed records of the next bulk batch.
+    signing_steps: usize,
     flushed: Option<Time>,
     flushed_urgent: Option<Time>,
 }
@@ -56,6 +62,11 @@ impl Batcher {
         store.next_lane() == Some(SendLane::Urgent)
             && self.flushed_urgent.is_none_or(|flushed| now.since(flushed) >= BATCH_TIME)
             && pending <= PENDING_MAX * 2
+    }
+
+    /// Whether the next batch is bulk, and may wait for another flush.
+    fn may_await_signatures(&self, store: &Store) -> bool {
+        is_bulk(store) && !self.has_updates() && self.signing_steps < SIGNING_STEPS_MAX
     }
 
     fn is_bulk_window_full(&self) -> bool {
@@ -103,13 +114,24 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn flush(&mut self) {
-        let signed = self.cx.io.counters.records_signed;
+        let signed_before = self.cx.io.counters.records_signed;
+        let spread_before = self.cx.io.counters.records_spread;
         for _ in 0..FLUSH_MAX {
-            if self.cx.io.counters.records_signed - signed > SIGNED_MAX {
+            let counters = &self.cx.io.counters;
+            let signed = usize::try_from(counters.records_signed - signed_before).unwrap_or(usize::MAX);
+            if signed >= SIGNED_MAX || counters.records_spread - spread_before >= RECORDS_MAX {
                 break;
             }
             if !self.spreader.batcher.may_flush(&self.store, self.spreader.pending()) {
                 return; // the next ack flushes again
+            }
+            // Shorter batches would be simpler, but only long ones share a relay on a thin link.
+            if self.spreader.batcher.may_await_signatures(&self.store)
+                && sign_ahead(self, BULK_LEN, SIGNED_MAX - signed)
+            {
+                self.spreader.batcher.signing_steps += 1;
+                self.spreader.batcher.flushed = Some(self.cx.now.time);
+                break;
             }
             // Peers' records may have superseded all that waited.
             let Some(batch) = self.next_batch() else { continue };
@@ -125,7 +147,7 @@ impl Protocol {
         let mut urgent = self.spreader.batcher.take_updates(&mut payload);
         let hurries = self.store.next_lane() == Some(SendLane::Urgent);
         let may_wait = !hurries && payload.is_empty();
-        let is_bulk = !hurries && self.store.unspread_bytes() > BULK_FROM;
+        let is_bulk = is_bulk(&self.store);
         let limit = match (is_bulk, payload.is_empty()) {
             (true, true) => BULK_LEN,
             (true, false) => 0, // keep membership updates in a datagram
@@ -159,6 +181,9 @@ impl Protocol {
             return None;
         }
         let batcher = &mut self.spreader.batcher;
+        if may_wait {
+            batcher.signing_steps = 0;
+        }
         batcher.number += 1;
         self.cx.io.counters.batches_spread += 1;
         let batch = Arc::new(Batch {
@@ -177,4 +202,9 @@ impl Protocol {
         }
         Some(batch)
     }
+}
+
+/// Whether the next records of the outbox go as bulk.
+fn is_bulk(store: &Store) -> bool {
+    store.unspread_bytes() > BULK_FROM && store.next_lane() != Some(SendLane::Urgent)
 }

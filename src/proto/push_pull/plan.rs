@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::FRAME_LEN;
 use super::rows::{claims_for, forgets_for};
 use super::wants::{cut_into_frames, entries, lists_all_held, to_dots};
+use crate::proto::records::signing::SIGNED_MAX;
 use crate::proto::store::{BlockSums, Cursor, Holdings, Postponed, undate_tombstones};
 use crate::proto::{Protocol, Store, Vector};
 use crate::wire::{
@@ -14,6 +15,8 @@ use crate::{NodeId, StateType};
 
 /// About a hundred signed records, none of which the receiver merges before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
+/// The length of a slice whose records this node may have to sign first: about `SIGNED_MAX` small ones.
+const SIGNING_FRAME_LEN: usize = 64 * SIGNED_MAX;
 
 /// The unsent part of the delta.
 #[derive(Clone, Debug, Default)]
@@ -257,8 +260,10 @@ impl Protocol {
             }
             return more;
         }
+        let unsigned = self.store.own_not_signed_by(&part.of, self.cx.members.me().signed.chain_hash);
+        let len = if unsigned > SIGNED_MAX { SIGNING_FRAME_LEN } else { SIGNED_FRAME_LEN };
         let (mut batches, more) =
-            self.store.slice(&part.of, (&part.theirs, &mut part.postponed), SIGNED_FRAME_LEN, self.cx.now);
+            self.store.slice(&part.of, (&part.theirs, &mut part.postponed), len, self.cx.now);
         part.note_sent(&self.store, &batches);
         if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {

@@ -148,10 +148,12 @@ impl Protocol {
         restart_stall_timer(&mut self.cx, stream);
     }
 
-    /// Sends slices of the delta until the window is full.
+    /// Sends slices of the delta until the window is full, or a slice had to be signed. Each sent frame resumes this.
     pub(super) fn send_delta(&mut self, stream: StreamId) {
+        let signed = self.cx.io.counters.records_signed;
         while let Some(exchange) = self.sync.exchanges.get_mut(&stream)
             && exchange.has_room_for_slice()
+            && self.cx.io.counters.records_signed == signed
             && let Some(mut plan) = exchange.plan.take()
         {
             let peer = exchange.peer.clone();

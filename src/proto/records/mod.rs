@@ -22,7 +22,7 @@ pub(super) mod renewal;
 pub(super) mod retirement;
 pub(super) mod roles;
 pub(super) mod signatures;
-mod signing;
+pub(super) mod signing;
 mod slow_key;
 mod writer_chains;
 mod writes;

@@ -12,6 +12,8 @@ use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key more.
 const RETRY: Duration = Duration::from_secs(1);
+/// Roughly the most records that one input signs, which bounds how long it blocks the core.
+pub(in crate::proto) const SIGNED_MAX: usize = 32;
 
 impl Protocol {
     /// Signs the local records that the current certificate has not signed, in a batch for a single peer.
@@ -49,6 +51,25 @@ impl Protocol {
         self.renewal.restart(&mut self.cx, &self.store, retry);
         false
     }
+}
+
+/// Signs `most` records in the first `bytes` of the outbox if more than that need it, and returns whether it did.
+pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usize) -> bool {
+    let Protocol { cx, store, signatures, crypto, .. } = core;
+    if cx.config.signs_nothing() || crypto.is_slow() {
+        return false;
+    }
+    let key = RecordKey::new(cx, &**crypto);
+    let mut batches = store.next_to_sign(key.claimed, bytes, most + 1, cx.now);
+    if batches.len() <= most {
+        return false;
+    }
+    for batch in &mut batches[..most] {
+        if key.sign_all(cx, store, &mut signatures.backoff, batch).is_err() {
+            return false; // `sign_unspread` plans the retry
+        }
+    }
+    true
 }
 
 fn is_to_sign(cx: &Context, batch: &RecordBatch) -> bool {

@@ -127,6 +127,11 @@ impl Outbox {
         self.order.first_key_value().map(|((lane, _), _)| *lane)
     }
 
+    /// The entries in the order in which they will be sent.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Dirty> {
+        self.order.values()
+    }
+
     /// Pops the next entry with its kept value, unless `wanted` names another type or lane.
     pub(super) fn pop(
         &mut self,

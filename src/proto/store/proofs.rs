@@ -2,8 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::BytesMut;
+
+use super::own::to_wire;
 use super::table::{RecordRef, RecordTable, signer_of};
 use super::{PAGE, Store, ranges::Ranges, slots::Fate};
+use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
@@ -119,6 +123,41 @@ impl Store {
             }
         }
         page
+    }
+
+    /// The number of this node's records of a type that the chain has not signed.
+    pub(crate) fn own_not_signed_by(&self, of: &StateType, chain_hash: u64) -> usize {
+        self.tables.get(of).map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
+    }
+
+    /// Copies up to `most` records that the chain must sign from the first `bytes_max` of the outbox, each as a batch.
+    pub(crate) fn next_to_sign(
+        &self,
+        chain_hash: u64,
+        bytes_max: usize,
+        most: usize,
+        now: Now,
+    ) -> Vec<RecordBatch> {
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        let mut room = BytesMut::new();
+        for dirty in self.outbox.iter() {
+            if bytes >= bytes_max || batches.len() == most {
+                break;
+            }
+            bytes += dirty.size;
+            let of = &dirty.state_type;
+            if self.config.signed.covers(of.as_str())
+                && let Some(held) = self.tables.get(of).and_then(|table| table.at_number(dirty.place))
+                && held.dot() == (&self.config.me, self.config.epoch, dirty.seq)
+                && signer_of(held.proof())
+                    .is_none_or(|by| by != chain_hash && !self.roles.guards(of.as_str()))
+            {
+                let records = vec![to_wire(held, &mut room, now)];
+                batches.push(RecordBatch::new(of, &self.config.me, self.config.epoch, records));
+            }
+        }
+        batches
     }
 
     /// Queues a page of this epoch's own records that the chain has not signed. Returns the start of the next page.

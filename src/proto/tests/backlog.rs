@@ -76,7 +76,9 @@ fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
     for key in 0..3_000 {
         a.broadcast(&routes(), &format!("{key:016x}"), value.clone(), Options::default(), at(100)).unwrap();
     }
-    a.handle_timeout(at(101));
+    for ms in 101..=103 {
+        a.handle_timeout(at(ms));
+    }
     assert!(!a.store.has_unspread());
     let bytes: usize = sent(&drain(&mut a)).iter().map(|(_, bytes)| bytes.len()).sum();
     assert!(bytes < 3_000 * 346 / 10, "{bytes}");

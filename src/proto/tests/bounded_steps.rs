@@ -1,8 +1,8 @@
 //! One input to the core does a bounded amount of work, however many records wait.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
-use super::signatures::routes;
+use super::signatures::{batches, routes, signing};
 use crate::{
     Options, Value,
     proto::{
@@ -47,4 +47,52 @@ fn records_expire_and_tombstones_are_collected_a_page_at_a_time() {
     assert_eq!(counts(&mut a, 999, |a| a.store.len()), [1_200, 688, 176, 0]);
     let floor = |a: &Protocol| a.store.floor(&routes(), a.id(), a.cx.config.epoch);
     assert_eq!(counts(&mut a, 700_000, floor), [512, 1_024, 1_200]);
+}
+
+#[test]
+fn a_flush_ends_after_about_a_thousand_records() {
+    let mut a = core("a");
+    fill(&mut a, 5_000, Options::default(), 0);
+    let [first, .., last] = counts::<6>(&mut a, 1, |a| a.counters().records_spread);
+    assert!(first < 2_000 && last == 5_000, "{first}, {last}");
+}
+
+#[test]
+fn a_bulk_batch_is_signed_in_steps_and_sent_whole() {
+    let (mut a, mut b) = (signing("a"), signing("b"));
+    connect(&mut a, &mut b, at(0));
+    wire(&mut a, &mut b, &[]).run(0, 10);
+    fill(&mut a, 151, Options::default(), 10);
+    assert_eq!(counts(&mut a, 11, |a| a.counters().records_signed), [33, 65, 97, 129, 151]);
+    assert!(batches(&drain(&mut a)).iter().any(|batch| batch.records.len() == 150));
+}
+
+#[test]
+fn keys_that_change_faster_than_they_are_signed_are_still_sent() {
+    let mut a = signing("a");
+    for ms in 0..12 {
+        fill(&mut a, 100, Options::default(), ms);
+    }
+    assert!(a.counters().records_spread >= 100);
+}
+
+#[test]
+fn a_delta_of_unsigned_records_is_signed_in_steps() {
+    let (mut a, mut b) = (signing("a"), signing("b"));
+    fill(&mut a, 1_000, Options::default(), 0);
+    connect(&mut a, &mut b, at(0));
+    let mut wire = wire(&mut a, &mut b, &[]);
+    let mut outputs = VecDeque::new();
+    // Each output is passed alone, and so causes one input at most.
+    loop {
+        for end in [0, 1] {
+            outputs.extend(drain(wire.cores[end]).into_iter().map(|output| (end, output)));
+        }
+        let Some((end, output)) = outputs.pop_front() else { break };
+        let before = wire.cores[0].counters().records_signed;
+        wire.cores[end].cx.io.outputs.push_back(output);
+        wire.pass(end, 0);
+        assert!(wire.cores[0].counters().records_signed - before <= 32);
+    }
+    assert_eq!(b.store.len(), 1_000);
 }

@@ -19,6 +19,14 @@ impl RecordTable {
         entries.flat_map(|entry| entry.signers.keys().map(|chain_hash| (entry.epoch, *chain_hash)))
     }
 
+    /// The number of a source's records that this chain has not signed.
+    pub(in super::super) fn not_signed_by(&self, source: &NodeId, chain_hash: u64) -> usize {
+        let entries = self.entries_from(source, 0);
+        entries
+            .map(|entry| entry.dots.len() - entry.signers.get(&chain_hash).map_or(0, |count| *count as usize))
+            .sum()
+    }
+
     /// Each source with each chain that signed some of its records; a pair may repeat.
     pub(in super::super) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
         self.entries
