@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 
 use super::{id, started, until, world};
 use crate::{
-    Cluster, Config, Sign, SyncableState, Value,
+    Cluster, Config, Error, Sign, SyncableState, Value,
     driver::host::verify_unlocked,
     net::memory::Weather,
     proto::{
@@ -95,4 +95,37 @@ async fn a_watch_gets_a_turn_after_each_frame_of_a_sync() {
     joiner.start().await.unwrap();
     let lag = lag.await.unwrap();
     assert!(lag <= 1_024, "{lag}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_gets_turns_during_a_flushed_batch() {
+    let world = world(Weather::default());
+    let writer = world.node(1).await;
+    let lag = greatest_lag(&writer, 5_000);
+    writer.broadcast_many_flushed(records(&writer, 5_000), LIMIT).await.unwrap();
+    let lag = lag.await.unwrap();
+    assert!(lag <= 1_024, "{lag}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_batch_is_written_in_slices_of_512() {
+    let world = world(Weather::default());
+    let writer = world.node(1).await;
+    tokio::time::sleep(LIMIT).await;
+    writer.broadcast_many(records(&writer, 5_000)).unwrap();
+    // Time stands still, so only the first slice was flushed.
+    assert_eq!(writer.stats().gossip.counters.records_spread, 512);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
+    let world = world(Weather::default());
+    let writer = world.node(1).await;
+    let mut batch = records(&writer, 9_000);
+    for (number, record) in batch.iter_mut().enumerate() {
+        record.state_type = format!("type-{}", number / 30).as_str().into();
+    }
+    assert!(matches!(writer.broadcast_many(batch.clone()), Err(Error::TooManyTypes { .. })));
+    assert!(matches!(writer.broadcast_many_flushed(batch, LIMIT).await, Err(Error::TooManyTypes { .. })));
+    assert_eq!(stored(&writer), 0);
 }
