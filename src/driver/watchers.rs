@@ -180,6 +180,9 @@ impl StateStream {
     fn read_page(&mut self) {
         let Some(first) = self.next_page.take() else { return };
         let Some(driver) = self.driver.upgrade() else { return };
+        if let Some(run) = driver.run() {
+            run.give_way();
+        }
         // Under one lock of the core, so that no change falls between the queue and the page.
         let read = driver.read(|core| {
             let earlier = lock(&self.queue).take_all();
