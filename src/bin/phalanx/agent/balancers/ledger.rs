@@ -16,7 +16,7 @@ pub(super) type Addresses = BTreeSet<(SocketAddr, String)>;
 
 /// A connection of a balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Upstream {
+pub(super) struct UpstreamConnection {
     pub(super) remote: SocketAddr,
     /// The inode of its socket, or a running number if the balancer has only counted it.
     pub(super) id: u64,
@@ -28,7 +28,7 @@ pub(super) struct AddressLedger {
     /// The listed addresses, and the former ones that a process may still use.
     pub(super) known: Addresses,
     /// The backends of each connection. They do not change when another backend gets the address.
-    owners: BTreeMap<Upstream, BTreeSet<String>>,
+    owners: BTreeMap<UpstreamConnection, BTreeSet<String>>,
     open: BTreeMap<String, u64>,
 }
 
@@ -59,7 +59,7 @@ impl AddressLedger {
         self.known.retain(|entry| self.listed.contains(entry));
     }
 
-    pub(super) fn assign(&mut self, open: BTreeSet<Upstream>) {
+    pub(super) fn assign(&mut self, open: BTreeSet<UpstreamConnection>) {
         let mut before = std::mem::take(&mut self.owners);
         self.open.clear();
         for upstream in open {
@@ -103,7 +103,9 @@ impl AddressLedger {
     }
 
     fn open_at(&self, remote: SocketAddr) -> u64 {
-        self.owners.range(Upstream { remote, id: 0 }..=Upstream { remote, id: u64::MAX }).count() as u64
+        self.owners
+            .range(UpstreamConnection { remote, id: 0 }..=UpstreamConnection { remote, id: u64::MAX })
+            .count() as u64
     }
 }
 
@@ -117,7 +119,9 @@ mod tests {
         let mut ledger = AddressLedger::restored(released);
         assert_eq!(ledger.saved(), released);
         let remotes = ["10.0.0.1:80", "10.0.0.2:443", "[fd00::3]:80"];
-        ledger.assign(remotes.map(|remote| Upstream { remote: remote.parse().unwrap(), id: 1 }).into());
+        ledger.assign(
+            remotes.map(|remote| UpstreamConnection { remote: remote.parse().unwrap(), id: 1 }).into(),
+        );
         assert!(ledger.users().eq(["web-1", "web-2", "web-3"]));
     }
 }

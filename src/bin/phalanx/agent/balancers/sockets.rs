@@ -9,13 +9,13 @@ use std::{
     path::Path,
 };
 
-use super::{ledger::Upstream, process::HostProcess};
+use super::{ledger::UpstreamConnection, process::HostProcess};
 
 /// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has reached the end of a table.
 const FULL_READ_MIN: usize = 3_500;
 
 /// The connections of these processes. Fails unless the agent runs as root or as their user.
-pub(super) fn connections_of(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
+pub(super) fn connections_of(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = tables(processes)?;
     let mut own = BTreeSet::new();
     for process in processes {
@@ -27,7 +27,7 @@ pub(super) fn connections_of(processes: &[HostProcess]) -> io::Result<BTreeSet<U
 
 /// All connections in the network namespaces of these processes, or else in the agent's. The agent's own are left out,
 /// because its checks must not hold a drain.
-pub(super) fn connections_beside(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
+pub(super) fn connections_beside(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
     let own = HostProcess::of(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
     let mut open = if processes.is_empty() { tables(&[own])? } else { tables(processes)? };
     let agent = inodes(own)?;
@@ -36,7 +36,7 @@ pub(super) fn connections_beside(processes: &[HostProcess]) -> io::Result<BTreeS
 }
 
 /// Reads the tables of the network namespaces of these processes.
-fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
+fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = BTreeSet::new();
     let mut seen = BTreeSet::new();
     for process in processes {
@@ -56,7 +56,7 @@ fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
     Ok(open)
 }
 
-fn read_namespace(process: HostProcess, open: &mut BTreeSet<Upstream>) -> io::Result<()> {
+fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>) -> io::Result<()> {
     // A table is not a snapshot: while other sockets open and close, a read can repeat a row or miss one.
     for _ in 0..2 {
         // A system may lack IPv6. Read first, because the second read shows that the process has not ended instead.
@@ -67,7 +67,7 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<Upstream>) -> io::Re
 }
 
 /// Parses a row, if a process has that connection open.
-fn upstream(line: &str) -> Option<Upstream> {
+fn upstream(line: &str) -> Option<UpstreamConnection> {
     let mut fields = line.split_ascii_whitespace();
     let remote = fields.nth(2)?;
     let state = fields.next()?;
@@ -76,7 +76,7 @@ fn upstream(line: &str) -> Option<Upstream> {
         return None;
     }
     let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
-    Some(Upstream { remote: address(remote)?, id })
+    Some(UpstreamConnection { remote: address(remote)?, id })
 }
 
 /// Reads a table up to the first short read.
@@ -183,6 +183,6 @@ mod tests {
             1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
         let cuts = (0..=text.len()).flat_map(|end| text[..end].lines());
         let open: BTreeSet<_> = cuts.filter_map(upstream).collect();
-        assert_eq!(open, [Upstream { remote: "127.0.0.1:42002".parse().unwrap(), id: 7 }].into());
+        assert_eq!(open, [UpstreamConnection { remote: "127.0.0.1:42002".parse().unwrap(), id: 7 }].into());
     }
 }

@@ -17,7 +17,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::ledger::{AddressLedger, Upstream};
+use super::ledger::{AddressLedger, UpstreamConnection};
 
 /// An old worker that has had no connection to a backend for this long holds only a strict wait. One stream to another
 /// backend can keep it alive for days.
@@ -51,7 +51,7 @@ pub(super) struct Census {
     pub(super) current: BTreeSet<u32>,
     /// The ids of the processes that still run, and take no more orders.
     pub(super) old: BTreeSet<u32>,
-    pub(super) open: BTreeSet<Upstream>,
+    pub(super) open: BTreeSet<UpstreamConnection>,
     /// The reason why the processes or their connections are not known.
     pub(super) fault: Option<String>,
 }

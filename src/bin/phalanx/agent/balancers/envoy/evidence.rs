@@ -10,7 +10,8 @@ use phalanx::lb::{
 use super::{Envoy, endpoints_file::PoolFile, processes::EnvoyProcesses};
 use crate::agent::{
     balancers::{
-        findings::Finding, ledger::Upstream, report::BalancerReport, target::DesiredBackend, witness::Gate,
+        findings::Finding, ledger::UpstreamConnection, report::BalancerReport, target::DesiredBackend,
+        witness::Gate,
     },
     clock,
 };
@@ -73,7 +74,7 @@ impl Envoy {
         for PoolFile { pool, .. } in self.pools.values() {
             let is_listed = |address| pool.listed.iter().any(|target| target.address == Some(address));
             for (&remote, _) in pool.written.iter().filter(|(at, serves)| !**serves && !is_listed(**at)) {
-                census.open.extend((0..pool.open(remote)).map(|id| Upstream { remote, id }));
+                census.open.extend((0..pool.open(remote)).map(|id| UpstreamConnection { remote, id }));
             }
         }
         let is_loaded = self.pools.values().all(|it| it.pool.is_settled());

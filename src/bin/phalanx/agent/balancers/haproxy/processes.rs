@@ -20,7 +20,7 @@ use super::{
     socket::{ask, listener},
 };
 use crate::agent::{
-    balancers::{ledger::Upstream, process::HostProcess, sockets::connections_of, witness::Census},
+    balancers::{ledger::UpstreamConnection, process::HostProcess, sockets::connections_of, witness::Census},
     clock,
 };
 
@@ -165,7 +165,7 @@ impl HaProxyProcesses {
         for id in &census.old {
             for (_, remote, open) in self.busy_servers(*id).await? {
                 let first = census.open.len() as u64;
-                census.open.extend((first..first + open).map(|id| Upstream { remote, id }));
+                census.open.extend((first..first + open).map(|id| UpstreamConnection { remote, id }));
             }
         }
         Ok(())

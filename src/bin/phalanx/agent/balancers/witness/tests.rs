@@ -52,7 +52,11 @@ impl Model {
         let census = Census {
             current: [self.current].into(),
             old: self.old.iter().copied().collect(),
-            open: self.open.iter().map(|(port, id)| Upstream { remote: address(*port), id: *id }).collect(),
+            open: self
+                .open
+                .iter()
+                .map(|(port, id)| UpstreamConnection { remote: address(*port), id: *id })
+                .collect(),
             fault: self.fault.clone(),
         };
         self.witness.count(census, true, self.now);
