@@ -96,7 +96,7 @@
 //! | `agent` | | adds a standalone node to the command line, and the commands that control it |
 //! | `control` | | `phalanx::control`: the agent's socket in your program, for the commands that talk to it |
 //! | `srv` | | seeds found by DNS service records |
-//! | `tower` | | layers for axum, hyper and tonic: `lb::PoolLayer` for clients, `lb::LimitLayer` for servers |
+//! | `tower` | | services for axum, hyper and tonic: `lb::PoolClient` for clients, `lb::LimitLayer` for servers |
 //! | `metrics` | | `phalanx::metrics`: counters, gauges and histograms through the `metrics` crate |
 //! | `ui` | | the agent with a live view in a browser |
 //! | `envoy-limits` | | the agent as Envoy's rate limit service |
@@ -242,6 +242,13 @@ pub mod for_command {
     pub use crate::util::{backoff, files, human::duration, shown, utc};
     #[cfg(feature = "agent")]
     pub use crate::{driver::srv::records as dns, lb::fleet::Names};
+
+    /// The metrics that the agent shares with programs.
+    #[cfg(feature = "agent")]
+    pub mod gauges {
+        pub use crate::lb::gauges::{FleetGauge, SERIES_MAX, of_fleet, of_pools};
+        pub use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
+    }
 }
 
 /// Runs the manual's code as doc tests.

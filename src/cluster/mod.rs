@@ -549,6 +549,7 @@ impl Cluster {
     #[cfg(feature = "metrics")]
     pub fn report_metrics(&self) {
         self.driver().report_metrics();
+        self.driver().report_tables();
     }
 
     /// The current configuration. Neither its `Debug` output nor its serialised form contains a secret.

@@ -1,6 +1,10 @@
 //! Reports counters and gauges to the metrics recorder, periodically and on demand.
 
-use std::{collections::BTreeMap, sync::Weak, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
@@ -18,6 +22,7 @@ const SHOWN: Duration = Duration::from_secs(60);
 pub(super) async fn report_periodically(driver: Weak<Driver>) {
     while let Some(driver) = driver.upgrade() {
         driver.report_metrics();
+        driver.report_tables();
         drop(driver); // do not keep it alive while waiting
         tokio::time::sleep(INTERVAL).await;
     }
@@ -27,6 +32,8 @@ pub(super) async fn report_periodically(driver: Weak<Driver>) {
 pub(super) struct Reported {
     report: Reporter,
     peaks: Peaks,
+    /// The reports of the attached tables, by name.
+    tables: BTreeMap<&'static str, Arc<dyn Fn() + Send + Sync>>,
 }
 
 /// Each queue's peak length in the current and the previous minute.
@@ -55,6 +62,19 @@ impl Peaks {
 }
 
 impl Driver {
+    /// Has a table report its metrics with the node's, in place of an earlier table of that name.
+    pub(crate) fn on_report(&self, table: &'static str, report: impl Fn() + Send + Sync + 'static) {
+        lock(&self.reported).tables.insert(table, Arc::new(report));
+    }
+
+    /// Call it under no lock: the tables take theirs.
+    pub(crate) fn report_tables(&self) {
+        let tables = lock(&self.reported).tables.clone();
+        for report in tables.values() {
+            report();
+        }
+    }
+
     pub(crate) fn report_metrics(&self) {
         // Lock first, so that the later of two reports cannot carry older numbers.
         let mut reported = lock(&self.reported);
@@ -66,7 +86,7 @@ impl Driver {
         });
         let mut levels = levels.unwrap_or_default();
         levels.connections = self.run().and_then(|run| run.transport()).map_or(0, |net| net.connections());
-        let Reported { report, peaks } = &mut *reported;
+        let Reported { report, peaks, .. } = &mut *reported;
         peaks.begin(clock::monotonic());
         for queue in self.queues() {
             levels.queues.push(peaks.note(queue));

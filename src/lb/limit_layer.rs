@@ -11,6 +11,8 @@ use http::{
 use tower_layer::Layer;
 use tower_service::Service;
 
+#[cfg(feature = "metrics")]
+use super::limit_meter::{CheckOutcome, LimitMeter};
 use super::{Charge, Decision, LimitRules, Limits, Rate};
 
 const LIMIT: &str = "x-ratelimit-limit";
@@ -44,6 +46,9 @@ pub struct LimitLayer {
     rates: Rates,
     key: Arc<KeyFn>,
     wait: Option<Duration>,
+    /// Made at the first request, when the program has installed its recorder.
+    #[cfg(feature = "metrics")]
+    meter: Arc<std::sync::OnceLock<LimitMeter>>,
 }
 
 #[derive(Clone, Debug)]
@@ -63,7 +68,7 @@ impl LimitLayer {
         rate: Rate,
         key: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Self { limits, rates: Rates::Fixed(rate), key: Arc::new(key), wait: None }
+        Self::with(limits, Rates::Fixed(rate), Arc::new(key))
     }
 
     /// Limits each key by the fleet's [rules](LimitRules::applying), as an agent does, so that `phalanx limits set` takes
@@ -85,7 +90,7 @@ impl LimitLayer {
         rules: LimitRules,
         key: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Self { limits, rates: Rates::ByRules(rules), key: Arc::new(key), wait: None }
+        Self::with(limits, Rates::ByRules(rules), Arc::new(key))
     }
 
     /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. Less than a round trip makes
@@ -94,28 +99,77 @@ impl LimitLayer {
         Self { wait: Some(wait), ..self }
     }
 
+    fn with(limits: Limits, rates: Rates, key: Arc<KeyFn>) -> Self {
+        Self {
+            limits,
+            rates,
+            key,
+            wait: None,
+            #[cfg(feature = "metrics")]
+            meter: Arc::default(),
+        }
+    }
+
     /// Charges a request. Returns the limit that denies it for longest, or else the one with the fewest requests left.
     async fn decide(&self, key: String) -> Option<(Rate, Decision)> {
         let wait = self.wait.unwrap_or_else(|| self.limits.usual_wait());
         let rules = match &self.rates {
-            Rates::Fixed(rate) => return Some((*rate, self.limits.check_within(key, *rate, 1, wait).await)),
+            Rates::Fixed(rate) => {
+                let decision = self.limits.check_within(key, *rate, 1, wait).await;
+                #[cfg(feature = "metrics")]
+                self.count([""], &[decision], CheckOutcome::Denied);
+                return Some((*rate, decision));
+            }
             Rates::ByRules(rules) => rules.applying(&key),
         };
-        let charges = |is_dry_run: bool| -> Vec<Charge> {
-            let rules = rules.iter().filter(|(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited());
-            rules.map(|(name, rule)| rule.charge(name, &key)).collect()
+        let limiting = |is_dry_run| {
+            rules.iter().filter(move |(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited())
         };
-        let enforced = charges(false);
+        let [enforced, dry_runs] = [false, true].map(|is_dry_run| {
+            limiting(is_dry_run).map(|(name, rule)| rule.charge(name, &key)).collect::<Vec<Charge>>()
+        });
         let decisions = self.limits.check_all(&enforced, wait).await;
-        if decisions.iter().all(Decision::is_allowed) {
-            // A dry run only counts, so the request does not wait for its keeper.
-            self.limits.check_all(&charges(true), Duration::ZERO).await;
+        let is_allowed = decisions.iter().all(Decision::is_allowed);
+        // A dry run only counts, so the request does not wait for its keeper.
+        #[cfg_attr(
+            not(feature = "metrics"),
+            expect(unused_variables, reason = "only metrics show a dry run")
+        )]
+        let tried = self.limits.check_all(if is_allowed { &dry_runs } else { &[] }, Duration::ZERO).await;
+        #[cfg(feature = "metrics")]
+        {
+            self.count(limiting(false).map(|(name, _)| &**name), &decisions, CheckOutcome::Denied);
+            self.count(limiting(true).map(|(name, _)| &**name), &tried, CheckOutcome::WouldDeny);
+            if rules.is_empty() {
+                self.meter().count_unmatched();
+            }
         }
         let rulings = enforced.iter().map(|charge| charge.rate).zip(decisions);
         rulings.min_by_key(|(_, decision)| match decision {
             Decision::Denied { retry_after } => (Reverse(Some(*retry_after)), 0),
             Decision::Allowed { remaining } => (Reverse(None), *remaining),
         })
+    }
+}
+
+#[cfg(feature = "metrics")]
+impl LimitLayer {
+    /// Counts the rules that have denied a request as `denial`, or else all as allowed.
+    fn count<'a>(
+        &self,
+        rules: impl IntoIterator<Item = &'a str>,
+        decisions: &[Decision],
+        denial: CheckOutcome,
+    ) {
+        let is_allowed = decisions.iter().all(Decision::is_allowed);
+        let outcome = if is_allowed { CheckOutcome::Allowed } else { denial };
+        for (rule, _) in rules.into_iter().zip(decisions).filter(|(_, it)| it.is_allowed() == is_allowed) {
+            self.meter().count(rule, outcome);
+        }
+    }
+
+    fn meter(&self) -> &LimitMeter {
+        self.meter.get_or_init(|| LimitMeter::new(self.limits.node_id()))
     }
 }
 

@@ -13,7 +13,7 @@
 //!
 //! | to | use | which |
 //! |---|---|---|
-//! | **send a request** | [`Pool::pick`], or `Pool::layer` with tower | chooses, and counts the request for drains |
+//! | **send a request** | [`Pool::pick`], or `Pool::client` with tower | chooses, and counts the request for drains |
 //! | | [`Fleet::try_open`] | counts a request to a backend of your own choice, unless that is out |
 //! | **take a backend out** for maintenance | [`Drains::start`] | tells you when its last request has ended everywhere |
 //! | at once, with a reason | [`Backend::disabled`] | keeps its entry, and tracks no request |
@@ -77,9 +77,21 @@ pub(crate) mod counters;
 pub(crate) mod drain;
 mod failures;
 pub(crate) mod fleet;
+#[cfg(feature = "metrics")]
+#[cfg_attr(
+    not(feature = "agent"),
+    allow(unreachable_pub, dead_code, reason = "only the agent is outside the crate")
+)]
+pub(crate) mod gauges;
 pub(crate) mod health;
 #[cfg(feature = "tower")]
 mod limit_layer;
+#[cfg(feature = "metrics")]
+#[cfg_attr(
+    not(feature = "agent"),
+    allow(unreachable_pub, dead_code, reason = "only the agent is outside the crate")
+)]
+pub(crate) mod limit_meter;
 pub(crate) mod limits;
 mod list;
 pub(crate) mod live_nodes;
@@ -91,6 +103,7 @@ pub(crate) mod registers;
 pub(crate) mod roll_claim;
 mod small_map;
 pub(crate) mod steering;
+mod streak;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -113,7 +126,7 @@ pub use self::{
     },
     live_nodes::ONLOOKER,
     network::IpNetwork,
-    pool::{NoBackend, Picked, Pool},
+    pool::{NoBackend, Picked, Pool, Upstream},
     steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
     table::{Change, ChangeStream},
 };
@@ -141,7 +154,9 @@ pub mod external {
 #[cfg(feature = "tower")]
 pub use self::{
     limit_layer::{LimitLayer, RateLimited},
-    pool::{PoolBody, PoolFuture, PoolLayer, PoolService},
+    pool::{
+        Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
+    },
 };
 
 #[cfg(all(feature = "control", unix))]

@@ -142,7 +142,7 @@ pub(crate) fn owner_hash(bytes: &[u8]) -> u64 {
 }
 
 /// The finaliser of `SplitMix64`, so that a member costs two multiplications in place of a hash.
-const fn mix(mut bits: u64) -> u64 {
+pub(crate) const fn mix(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ (bits >> 31)
@@ -172,7 +172,7 @@ mod tests {
         (0..keys).map(|job| members.owner(format!("job-{job}")).unwrap().to_string()).collect()
     }
 
-    /// The expected owners were computed with the SipHash of `openssl mac`.
+    /// The expected owners were computed with `openssl mac SIPHASH`.
     #[test]
     fn the_owner_of_a_key_is_the_same_in_every_release() {
         assert_eq!(

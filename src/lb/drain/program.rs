@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
-use crate::lb::failures::Failures;
+use crate::lb::{failures::Failures, streak::Streak};
 use crate::map::views::Views;
 use crate::util::sync::lock;
 
@@ -16,9 +16,8 @@ const SEEN_MAX: usize = 1_024;
 #[repr(C)] // keeps the fields that a pick reads together, and so mostly in one cache line
 pub(in crate::lb) struct Count {
     pub(in crate::lb) open: AtomicU64,
+    pub(in crate::lb) streak: Streak,
     pub(in crate::lb) failures: Failures,
-    /// The last request ended in an error.
-    has_erred: AtomicBool,
     /// The backend has left the list, so the counter goes with its last request.
     is_removed: AtomicBool,
     /// A request was counted since the last sweep.
@@ -32,18 +31,10 @@ impl Count {
             target,
             open: AtomicU64::new(0),
             failures: Failures::default(),
-            has_erred: AtomicBool::new(false),
+            streak: Streak::default(),
             is_removed: AtomicBool::new(false),
             was_used: AtomicBool::new(false),
         }
-    }
-
-    pub(in crate::lb) fn has_erred(&self) -> bool {
-        self.has_erred.load(Relaxed)
-    }
-
-    pub(in crate::lb) fn set_erred(&self, has_erred: bool) {
-        set_seldom(&self.has_erred, has_erred);
     }
 }
 

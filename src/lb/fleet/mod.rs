@@ -6,7 +6,7 @@
 //! allowed networks, and `memory_file` saves their state. `unused` has the backends that get no requests here. `record` tells
 //! the other nodes of those and of the floors, `records` reads theirs, and `margins` tests an order against all of them.
 //! `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is on the disk, and `succession` keeps
-//! drains true through an upgrade.
+//! drains true through an upgrade. `reporting` has a program's metrics.
 
 mod balancer;
 mod everywhere;
@@ -24,6 +24,8 @@ mod record;
 #[cfg(feature = "control")]
 mod records;
 mod recount;
+#[cfg(feature = "metrics")]
+mod reporting;
 mod requests;
 #[cfg(feature = "control")]
 mod saving;
@@ -284,7 +286,12 @@ impl Fleet {
         // Only now may the fleet confirm a drain: it knows whether a replaced process lives.
         inner.drains.locals().set_fleet(has_tables(&cluster.local_node().tags));
         inner.drains.note_locals(None); // orders that were in force before
-        Ok(Self(inner))
+        let fleet = Self(inner);
+        #[cfg(feature = "metrics")]
+        if !rules.is_agent {
+            fleet.report_with(cluster);
+        }
+        Ok(fleet)
     }
 
     /// The health table.

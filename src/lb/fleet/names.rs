@@ -31,6 +31,8 @@ struct Known {
     lookups: BTreeMap<String, Lookup>,
     /// The address in use, by backend. It stays while the backend's name resolves to nothing that is allowed.
     chosen: BTreeMap<String, SocketAddr>,
+    /// The addresses at which this node's pools have failed, by backend, the latest last. They take turns after the others.
+    failed: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 struct Lookup {
@@ -87,6 +89,37 @@ impl Names {
         }
     }
 
+    /// Notes that a pool could not connect. If the backend's name has other addresses, returns the one to use now, and
+    /// whether that has failed too. Needs no runtime.
+    pub(super) fn after_failure(
+        &self,
+        view: &BackendView,
+        address: SocketAddr,
+    ) -> Option<(SocketAddr, bool)> {
+        let text = view.entry.address.as_ref()?;
+        let found = lock(&self.known).lookups.get(text)?.found.clone();
+        self.note_failed(&view.name, text, address);
+        let next = *self.choose(view, text, &found).first().filter(|next| **next != address)?;
+        let has_failed =
+            lock(&self.known).failed.get(&view.name).is_some_and(|failed| failed.contains(&next));
+        Some((next, has_failed))
+    }
+
+    /// Puts an address of the name `text` behind the others.
+    pub(in crate::lb) fn note_failed(&self, backend: &str, text: &str, address: SocketAddr) {
+        let Known { lookups, failed, .. } = &mut *lock(&self.known);
+        let Some(lookup) = lookups.get(text) else { return };
+        let failed = failed.entry(backend.into()).or_default();
+        failed.retain(|other| *other != address && lookup.found.contains(other));
+        failed.push(address);
+    }
+
+    pub(in crate::lb) fn note_reached(&self, backend: &str, address: SocketAddr) {
+        if let Some(failed) = lock(&self.known).failed.get_mut(backend) {
+            failed.retain(|other| *other != address);
+        }
+    }
+
     fn fleet(&self) -> Option<Fleet> {
         self.fleet.upgrade().map(Fleet)
     }
@@ -101,10 +134,11 @@ impl Names {
             .filter(|health| health.status == HealthStatus::Healthy)
             .filter_map(|health| health.address)
             .collect();
-        let chosen = &mut lock(&self.known).chosen;
+        let Known { chosen, failed, .. } = &mut *lock(&self.known);
+        let turn = |address: &SocketAddr| failed.get(&view.name)?.iter().position(|other| other == address);
         let previous = chosen.get(&view.name).copied();
         // Among equals the previous address stays, so that round-robin DNS causes no reloads.
-        allowed.sort_by_key(|address| (!passed.contains(address), Some(*address) != previous));
+        allowed.sort_by_key(|address| (turn(address), !passed.contains(address), Some(*address) != previous));
         match allowed.first() {
             Some(first) if Some(*first) != previous => _ = chosen.insert(view.name.clone(), *first),
             Some(_) => {}
@@ -145,8 +179,9 @@ impl Names {
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
-        let Known { lookups, chosen } = &mut *lock(&self.known);
+        let Known { lookups, chosen, failed } = &mut *lock(&self.known);
         chosen.retain(|backend, _| is_listed(backend));
+        failed.retain(|backend, _| is_listed(backend));
         lookups.retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
     }
 }
@@ -187,6 +222,27 @@ mod tests {
         assert_eq!(names.of_listed("b", "localhost:80").await, [], "it is not checked");
         assert_eq!(names.of(&listed("a", "localhost:80")), before);
         assert_eq!(names.of(&listed("b", "localhost:80")), (None, false));
+    }
+
+    #[tokio::test]
+    async fn a_pool_turns_to_the_next_address_of_a_name_before_it_opens_a_circuit() {
+        let cluster = Cluster::new(Config::default()).unwrap();
+        let fleet = Fleet::attach(&cluster).unwrap();
+        let [dead, live] = ["127.0.0.1:1", "127.0.0.1:2"].map(|address| address.parse().unwrap());
+        let lookup = Lookup { found: vec![dead, live], begun: clock::monotonic(), has_ended: true };
+        lock(&Names::new(&fleet).known).lookups.insert("localhost:1".into(), lookup);
+        fleet.backends().set("a", crate::lb::Backend::at("localhost:1")).unwrap();
+        let pool = fleet.pool("");
+        pool.wait_ready(Duration::from_secs(20)).await.unwrap();
+        for picked in [(); 10].map(|()| pool.pick().unwrap()) {
+            assert_eq!(picked.address(), dead);
+            picked.unreachable();
+        }
+        assert_eq!((pool.pick().unwrap().address(), fleet.circuits().all().len()), (live, 0));
+        for _ in 0..4 {
+            pool.pick().unwrap().unreachable();
+        }
+        assert_eq!(fleet.circuits().all().len(), 1);
     }
 
     #[tokio::test]

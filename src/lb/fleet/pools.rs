@@ -1,13 +1,14 @@
 //! Creates the rosters of the program's pools, and keeps the addresses of their host names up to date.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
 use super::{Fleet, Inner, Names};
 use crate::lb::pool::roster::{PoolRoster, RosterTerms};
 use crate::lb::pool::slot::{EndReporter, RequestEnd};
+use crate::lb::{Health, drain::Count, steering::Fact};
 use crate::util::sync::lock;
 
 /// The interval at which host names are looked at. A lookup is repeated far less often, but a check may have found that
@@ -42,6 +43,29 @@ impl Fleet {
         let roster = self.0.create_roster(pool);
         self.keep_resolving();
         roster
+    }
+
+    /// Sets or withdraws the result of one pool's check of a backend.
+    pub(in crate::lb) fn note_pool_check(&self, pool: &str, name: &Arc<str>, found: Option<&Health>) {
+        self.0.shown.note(name, Fact::of_pool_check(pool, found));
+    }
+
+    pub(in crate::lb) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
+        self.0.steering.look(|steering| steering.passes_other_pool(pool, name))
+    }
+
+    /// Turns to another address of the backend's host name. Once all have failed, the failure counts for its circuit.
+    fn note_unreachable(&self, count: &Count, address: SocketAddr) {
+        let view = self.look(&count.target);
+        if let Some((next, has_failed)) = Names::new(self).after_failure(&view, address) {
+            for roster in self.0.shown.rosters.all() {
+                roster.resolve(&count.target, view.entry.address.as_deref(), Some(next));
+            }
+            if !has_failed {
+                return;
+            }
+        }
+        self.0.note_failure(count);
     }
 
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
@@ -92,7 +116,7 @@ impl Inner {
         let fleet = Arc::downgrade(self);
         Arc::new(move |count, ending| match (fleet.upgrade(), ending) {
             (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
-            (Some(fleet), RequestEnd::Unreachable) => fleet.note_failure(count),
+            (Some(fleet), RequestEnd::Unreachable(address)) => Fleet(fleet).note_unreachable(count, address),
             (None, _) => {}
         })
     }

@@ -256,7 +256,7 @@ impl FleetViews {
         }
     }
 
-    fn note(&self, name: &Arc<str>, fact: Fact) {
+    pub(super) fn note(&self, name: &Arc<str>, fact: Fact) {
         self.steering.act(|steering, now, changes| steering.learn(name, fact, now, changes));
         self.publish(name);
     }
@@ -297,8 +297,12 @@ impl FleetViews {
             PoolStanding::Disabled
         } else if self.is_drained(name, steered) {
             PoolStanding::Drained
-        } else if steered.is_broken || (is_down && !fails_open) {
+        } else if (steered.is_broken && steered.is_broken_here) || (is_down && !fails_open) {
             PoolStanding::Down
+        } else if is_down || steered.spared_in.iter().any(|other| other == pool) {
+            PoolStanding::Spared
+        } else if steered.is_broken && !steered.passes_here {
+            PoolStanding::Doubted
         } else {
             PoolStanding::Ready
         }

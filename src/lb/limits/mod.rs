@@ -131,7 +131,22 @@ impl Limits {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(LimitService::attach(cluster.driver())?)))
+        let limits = Self(Arc::new(LimitService::attach(cluster.driver())?));
+        #[cfg(feature = "metrics")]
+        {
+            let service = Arc::downgrade(&limits.0);
+            cluster.driver().on_report("limits", move || {
+                if let Some(limits) = service.upgrade().map(Self) {
+                    super::limit_meter::report_keys(limits.node_id(), &limits.stats());
+                }
+            });
+        }
+        Ok(limits)
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(super) fn node_id(&self) -> &NodeId {
+        &self.0.node_id
     }
 
     /// Decides one request from memory. [`check_within`](Self::check_within) has tighter [bounds](Self#bounds).

@@ -78,6 +78,8 @@ impl LimitState {
 /// The service's owner. Dropping it ends the service and gives up the node's share.
 pub(super) struct LimitService {
     pub(super) state: Arc<LimitState>,
+    #[cfg(feature = "metrics")]
+    pub(super) node_id: crate::NodeId,
     /// The service's number while it waits for its thread.
     job: Option<u64>,
 }
@@ -108,7 +110,12 @@ impl LimitService {
             inbox: Mutex::new(Some(inbox)),
         });
         let worker = Worker::new(Arc::clone(&state), driver);
-        let mut service = Self { state, job: None }; // detaches on an early return
+        let mut service = Self {
+            #[cfg(feature = "metrics")]
+            node_id: driver.node_id(),
+            state,
+            job: None,
+        }; // detaches on an early return
         if let Some(runtime) = core_clock::paused() {
             runtime.spawn(worker.run()); // it ends with the service
             return Ok(service);

@@ -1,18 +1,19 @@
 //! The choice of a backend, for programs.
 //!
-//! `roster` keeps a pool's backends, `weighted` chooses among them, and `slot` counts a request. `checks` runs health checks.
-//! `layer`, `body` and `spare_head` do all of it for a tower service.
+//! `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a request. `checks` runs health
+//! checks. `service` does all of it for tower.
 
-#[cfg(feature = "tower")]
-mod body;
+mod causes;
 mod checks;
 #[cfg(feature = "tower")]
-mod layer;
+mod kept_clients;
+mod keyed;
 mod no_backend;
 pub(super) mod roster;
-pub(super) mod slot;
 #[cfg(feature = "tower")]
-mod spare_head;
+mod service;
+pub(super) mod slot;
+mod upstream;
 mod weighted;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
@@ -20,17 +21,16 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 #[cfg(feature = "tower")]
-pub use self::{
-    body::PoolBody,
-    layer::{PoolFuture, PoolLayer, PoolService},
+pub use self::service::{
+    Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
 };
 use self::{
     checks::{PoolChecks, Probe},
     roster::{PickScope, PoolRoster},
 };
-pub use self::{no_backend::NoBackend, slot::Picked};
+pub use self::{no_backend::NoBackend, slot::Picked, upstream::Upstream};
 use super::{Backend, Fleet};
-use crate::{Error, util::shown};
+use crate::{Error, types::members::owner_hash, util::shown};
 
 /// The interval at which `wait_ready` looks.
 const POLL: Duration = Duration::from_millis(10);
@@ -48,11 +48,13 @@ impl Fleet {
 
 /// Chooses a backend for each request, and obeys the fleet's list, drains, checks and circuits.
 ///
-/// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first, unless the second has
-/// fewer open requests for its weight and its last request succeeded.
-/// So a slow backend gets less, and one that fails at once gets no more than its share. There are no latency averages, no
-/// hashing and no slow start.
+/// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first, unless the second works and
+/// would have fewer open requests for its weight. So a slow backend gets less, and none gets over three times its share.
+/// There are no latency averages and no slow start.
 ///
+/// - After five errors in a row, this node sets a backend aside. It then gets a trial after 200 requests or more, or after
+///   15 s at the latest. A success returns it. A pick that finds no other backend uses it all the same.
+/// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
 /// - A drain waits for every pick that it does not prevent.
 /// - A removed backend gets no further pick.
 /// - No answer that a client can provoke opens a circuit: only [`Picked::unreachable`] counts.
@@ -136,7 +138,28 @@ impl Pool {
     /// # Errors
     /// [`NoBackend`], at once, if no backend is ready.
     pub fn pick(&self) -> Result<Picked, NoBackend> {
-        self.roster.pick(self.scope, &|_| true)
+        self.roster.pick(self.scope, None, &|_| true)
+    }
+
+    /// Like [`pick`](Self::pick), by a key in place of the load: for caches and sessions.
+    ///
+    /// Balancers that have the same ready backends choose the same one, whatever their releases. Backends get keys in proportion
+    /// to their weights. Only the keys of a backend move when it is drained or set aside, and they return with it. With
+    /// [`prefer_zone`](Self::prefer_zone), each zone chooses among its own.
+    ///
+    /// The tables for this take 2 kB for each backend. After each change of the pool, 512 picks each sort one of them again.
+    ///
+    /// # Errors
+    /// [`NoBackend`], at once, if no backend is ready.
+    pub fn pick_by(&self, key: impl AsRef<[u8]>) -> Result<Picked, NoBackend> {
+        self.roster.pick(self.scope, Some(owner_hash(key.as_ref())), &|_| true)
+    }
+
+    /// Whether the pool has a ready backend that it does not use only for its floor. If not, a program can turn to a backup
+    /// pool. Orders, checks and this node's circuits count here; errors that a client can provoke do not.
+    #[must_use]
+    pub fn has_working(&self) -> bool {
+        self.roster.has_working()
     }
 
     /// Like [`pick`](Self::pick), among the backends that `accept` takes, given a name and its entry. This serves retries,
@@ -154,7 +177,7 @@ impl Pool {
     /// # }
     /// ```
     pub fn pick_where(&self, accept: impl Fn(&str, &Backend) -> bool) -> Result<Picked, NoBackend> {
-        self.roster.pick(self.scope, &|slot| accept(slot.name(), &slot.entry))
+        self.roster.pick(self.scope, None, &|slot| accept(slot.name(), slot.upstream.entry()))
     }
 
     /// Returns a future that runs `check` for each backend at every `interval`, until it is dropped. The caller spawns it,
@@ -164,8 +187,10 @@ impl Pool {
     /// has not ended after `interval` has failed. Three failures mark a backend down, and two successes up. The first
     /// result for a backend counts at once. At most 256 checks run at a time.
     ///
-    /// Below the pool's floor, only the backends stay out whose check has hung, or has failed with an [`std::io::Error`]
-    /// that says that there was no connection.
+    /// Below the pool's floor, only the backends stay out whose check has hung, or could not connect. If an error does not show
+    /// whether it could, the node tries a TCP connection itself.
+    ///
+    /// Each pool follows its own check. So every node checks a backend that is in several pools, in each of them.
     ///
     /// # Panics
     /// If the future is polled outside a tokio runtime with timers.
@@ -188,7 +213,7 @@ impl Pool {
     {
         let probe: Box<Probe> = Box::new(move |address| {
             let checking = check(address);
-            Box::pin(async move { checks::judged(checking.await) })
+            Box::pin(async move { checks::ProbeResult::of(checking.await) })
         });
         PoolChecks::new(self.fleet.clone(), Arc::clone(&self.roster), interval, probe).run()
     }

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, RwLock};
 
 use arc_swap::ArcSwap;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::no_backend::{Headcount, NoBackend};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
-use crate::lb::{Backend, drain::Locals, steering::pools_of};
+use crate::lb::{Backend, drain::Locals, steering::pools_of, streak::Streak};
 use crate::util::sync::{lock, read, write};
 
 /// Rosters without backends and handles are dropped beyond this number. A program may name its pools after its clients' input.
@@ -22,6 +22,10 @@ const ROSTERS_KEPT: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::lb) enum PoolStanding {
     Ready,
+    /// Only a peer's circuit speaks against it, so it gets a trial.
+    Doubted,
+    /// It fails, but the floor keeps it.
+    Spared,
     Drained,
     Disabled,
     /// Its checks fail, or its circuit is open.
@@ -54,6 +58,14 @@ impl Rosters {
 
     pub(in crate::lb) fn backends(&self) -> Vec<Arc<str>> {
         lock(&self.seats).keys().cloned().collect()
+    }
+
+    /// The names of the ready backends that get only trials.
+    #[cfg(feature = "metrics")]
+    pub(in crate::lb) fn set_aside(&self) -> BTreeSet<String> {
+        let snapshots: Vec<_> = self.all().iter().map(|roster| roster.snapshot.load_full()).collect();
+        let ready = snapshots.iter().flat_map(|snapshot| snapshot.sets[Set::Ready as usize].slots());
+        ready.filter(|slot| slot.is_set_aside()).map(|slot| slot.name().to_owned()).collect()
     }
 
     /// Returns the signal that a host name awaits its lookup.
@@ -137,6 +149,8 @@ struct Facts {
 struct Seat {
     facts: Facts,
     slot: Option<Arc<Slot>>,
+    /// Shared by all its slots until an order takes it out.
+    is_ordered_out: watch::Sender<bool>,
     /// The slot's chunk in each of the sets that have it.
     places: Vec<(Set, usize)>,
 }
@@ -144,7 +158,7 @@ struct Seat {
 #[derive(Clone, Copy)]
 enum Set {
     Ready,
-    /// The ready backends of this node's zone.
+    /// The ready backends of this node's zone, without the spared ones.
     Near,
     Down,
 }
@@ -170,17 +184,31 @@ impl PoolRoster {
     pub(super) fn pick(
         &self,
         scope: PickScope,
+        key: Option<u64>,
         accept: &impl Fn(&Slot) -> bool,
     ) -> Result<Picked, NoBackend> {
         loop {
             let snapshot = self.snapshot.load();
-            let Some(slot) = snapshot.choose(scope, accept) else {
+            let Some(slot) = snapshot.choose(scope, key, accept) else {
                 return Err(NoBackend::new(self.name(), snapshot.headcount));
             };
             // A slot closes only after a snapshot without it was stored, so the next round cannot meet it again.
             if let Some(picked) = slot.enter() {
                 return Ok(picked);
             }
+        }
+    }
+
+    pub(super) fn has_working(&self) -> bool {
+        let ready = &self.snapshot.load().sets[Set::Ready as usize];
+        ready.slots().any(|slot| !slot.is_spared)
+    }
+
+    /// Drops the clients that one `PoolClient` has made.
+    #[cfg(feature = "tower")]
+    pub(super) fn drop_clients(&self, id: u64) {
+        for slot in self.snapshot.load_full().sets.iter().flat_map(Weighted::slots) {
+            slot.clients.remove(id);
         }
     }
 
@@ -241,38 +269,55 @@ impl PoolRoster {
         if let Some(old) = &old {
             self.unseat(&mut snapshot, old);
         }
+        let is_ordered_out = facts.as_ref().is_none_or(Facts::is_ordered_out);
         if let Some(facts) = facts {
-            members.insert(Arc::clone(name), self.seat(&mut snapshot, name, facts));
+            members.insert(Arc::clone(name), self.seat(&mut snapshot, name, facts, old.as_ref()));
         }
         self.snapshot.store(Arc::new(snapshot));
-        if let Some(slot) = old.and_then(|old| old.slot) {
+        let Some(old) = old else { return };
+        if let Some(slot) = old.slot {
             slot.close();
+        }
+        if is_ordered_out {
+            old.is_ordered_out.send_replace(true);
         }
     }
 
-    fn seat(&self, snapshot: &mut Snapshot, name: &str, facts: Facts) -> Seat {
+    fn seat(&self, snapshot: &mut Snapshot, name: &str, facts: Facts, old: Option<&Seat>) -> Seat {
+        let old = old.filter(|old| !old.facts.is_ordered_out());
+        let is_ordered_out = old.map(|old| old.is_ordered_out.clone()).unwrap_or_default();
         *facts.count_in(&mut snapshot.headcount) += 1;
         snapshot.awaited_lookups += usize::from(facts.awaits_lookup);
         snapshot.zone_weight += self.weight_in_zone(&facts.entry);
         let sets: &[Set] = match facts.standing {
             _ if weight_of(&facts.entry) == 0 => &[],
-            PoolStanding::Ready if self.weight_in_zone(&facts.entry) > 0 => &[Set::Ready, Set::Near],
-            PoolStanding::Ready => &[Set::Ready],
+            PoolStanding::Ready | PoolStanding::Doubted if self.weight_in_zone(&facts.entry) > 0 => {
+                &[Set::Ready, Set::Near]
+            }
+            PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => &[Set::Ready],
             PoolStanding::Down if !self.terms.may_be_emptied => &[Set::Down],
             PoolStanding::Down | PoolStanding::Drained | PoolStanding::Disabled => &[],
         };
         let address = match facts.address {
             Some(address) if !sets.is_empty() => address,
-            _ => return Seat { facts, slot: None, places: Vec::new() },
+            _ => return Seat { facts, slot: None, is_ordered_out, places: Vec::new() },
         };
         let count = self.terms.locals.program.counter(name);
         let reporter = Arc::clone(&self.terms.reporter);
-        let slot = Arc::new(Slot::new(Arc::clone(&facts.entry), address, count, reporter));
+        facts.revise(&count.streak, old.map(|old| &old.facts));
+        let mut slot = Slot::new(Arc::clone(&facts.entry), address, count, reporter);
+        slot.is_spared = facts.standing == PoolStanding::Spared;
+        slot.is_ordered_out = is_ordered_out.clone();
+        #[cfg(feature = "tower")]
+        if let Some(old) = old.and_then(|old| old.slot.as_ref()) {
+            slot.inherit_clients(old);
+        }
+        let slot = Arc::new(slot);
         let mut places = Vec::new();
         for set in sets {
             places.push((*set, snapshot.sets[*set as usize].insert(&slot)));
         }
-        Seat { facts, slot: Some(slot), places }
+        Seat { facts, slot: Some(slot), is_ordered_out, places }
     }
 
     fn unseat(&self, snapshot: &mut Snapshot, seat: &Seat) {
@@ -303,6 +348,26 @@ impl Facts {
         facts
     }
 
+    fn is_ordered_out(&self) -> bool {
+        matches!(self.standing, PoolStanding::Drained | PoolStanding::Disabled) || weight_of(&self.entry) == 0
+    }
+
+    /// Adapts a backend's errors to its new standing. `old` is `None` if it was not in the pool.
+    fn revise(&self, streak: &Streak, old: Option<&Self>) {
+        let before = old.map(|old| old.standing);
+        let has_recovered = matches!(before, Some(PoolStanding::Down | PoolStanding::Spared))
+            && self.standing == PoolStanding::Ready;
+        if self.standing != PoolStanding::Doubted {
+            streak.end_doubt();
+        }
+        if has_recovered || old.is_none_or(|old| old.address != self.address) {
+            streak.pardon();
+        }
+        if self.standing == PoolStanding::Doubted && before != Some(PoolStanding::Doubted) {
+            streak.doubt();
+        }
+    }
+
     fn count_in<'a>(&self, headcount: &'a mut Headcount) -> &'a mut usize {
         match self.standing {
             PoolStanding::Drained => &mut headcount.drained,
@@ -311,22 +376,33 @@ impl Facts {
             _ if weight_of(&self.entry) == 0 => &mut headcount.disabled,
             _ if self.address.is_none() => &mut headcount.without_address,
             PoolStanding::Down => &mut headcount.down,
-            PoolStanding::Ready => &mut headcount.ready,
+            PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => &mut headcount.ready,
         }
     }
 }
 
 impl Snapshot {
-    fn choose(&self, scope: PickScope, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
+    fn choose(
+        &self,
+        scope: PickScope,
+        key: Option<u64>,
+        accept: &impl Fn(&Slot) -> bool,
+    ) -> Option<&Arc<Slot>> {
         let [ready, near, down] = &self.sets;
         if scope == PickScope::OwnZoneFirst
             && near.total() * 2 >= self.zone_weight
-            && let Some(slot) = near.choose(accept)
+            && let Some(slot) = near.choose_working(key, accept)
         {
             return Some(slot);
         }
         // The backends that the floor has kept may all lack an address, which it does not know. Failing ones then stand in.
-        if ready.total() == 0 { down.choose(accept) } else { ready.choose(accept) }
+        let set = if ready.total() == 0 { down } else { ready };
+        if let Some(slot) = set.choose_working(key, accept) {
+            return Some(slot);
+        }
+        let set_aside = set.choose(key, accept)?;
+        set_aside.count.streak.hurry();
+        Some(set_aside)
     }
 }
 

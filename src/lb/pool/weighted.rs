@@ -3,9 +3,9 @@
 //! Each backend has a range of the total weight, and a draw is a search in the running sums. The backends stand in chunks
 //! that copies of the set share, so a change copies one chunk and the list of chunks, and not the whole pool.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 
-use super::slot::Slot;
+use super::{keyed::KeyRings, slot::Slot};
 use crate::lb::drain::Count;
 
 /// About the square root of a large pool, which makes a change cheapest.
@@ -18,12 +18,14 @@ pub(super) struct Weighted {
     chunks: Vec<Arc<Chunk>>,
     /// The weight of each chunk and of all before it.
     sums: Vec<u64>,
+    /// Made by the first choice by key after a change.
+    rings: OnceLock<Arc<KeyRings>>,
 }
 
 #[derive(Default)]
 struct Chunk {
     slots: Vec<Arc<Slot>>,
-    /// The slots' counters. In a large pool each pointer is a cache miss, and this way a comparison reads no slot.
+    /// The slots' counters. In a large pool each pointer is a cache miss, and this way a counter need not wait for its slot.
     counts: Vec<Arc<Count>>,
     sums: Vec<u64>,
 }
@@ -42,14 +44,17 @@ impl<'a> Drawn<'a> {
         self.count.open.load(Relaxed)
     }
 
-    /// Keeps this backend, unless the second has fewer open requests for its weight and its last request succeeded.
+    /// Keeps this backend, unless the second works and would have fewer open requests for its weight.
     ///
     /// A backend that fails at once has few open requests, and would otherwise draw more than its share.
     fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
         let Some(second) = second else { return self.slot };
+        // Read first, so that in a large pool the cache misses of both slots overlap with those of the counters.
+        let is_as_healthy = second.slot.is_spared <= self.slot.is_spared;
         let has_less_load =
-            second.open().saturating_mul(self.weight) < self.open().saturating_mul(second.weight);
-        if has_less_load && !second.count.has_erred() { second.slot } else { self.slot }
+            (second.open() + 1).saturating_mul(self.weight) < (self.open() + 1).saturating_mul(second.weight);
+        let is_better = is_as_healthy && self.open() > 0 && has_less_load;
+        if is_better && !second.count.streak.has_erred() { second.slot } else { self.slot }
     }
 }
 
@@ -58,17 +63,47 @@ impl Weighted {
         self.sums.last().copied().unwrap_or(0)
     }
 
-    /// Draws two different backends that are accepted, and returns the first unless the second is better.
-    pub(super) fn choose(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
-        let total = self.total();
-        if total == 0 {
+    pub(super) fn slots(&self) -> impl Iterator<Item = &Arc<Slot>> {
+        self.chunks.iter().flat_map(|chunk| &chunk.slots)
+    }
+
+    /// Like `choose`, but passes over a backend that is set aside, unless its trial is due.
+    pub(super) fn choose_working(
+        &self,
+        key: Option<u64>,
+        accept: &impl Fn(&Slot) -> bool,
+    ) -> Option<&Arc<Slot>> {
+        let chosen = self.choose(key, accept)?;
+        if !chosen.is_set_aside() || chosen.count.streak.take_trial(self.total() / chosen.weight) {
+            return Some(chosen);
+        }
+        self.choose(key, &|slot: &Slot| !slot.is_set_aside() && accept(slot))
+    }
+
+    /// Chooses an accepted backend: by the hash of a key, or else by weight and load.
+    pub(super) fn choose(&self, key: Option<u64>, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
+        if self.total() == 0 {
             return None;
         }
+        match key {
+            Some(key) => self.rings.get_or_init(|| Arc::new(KeyRings::new(self.slots()))).choose(key, accept),
+            None => self.draw(accept),
+        }
+    }
+
+    /// Draws two different backends that are accepted, and returns the first unless the second is better.
+    fn draw(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
+        let total = self.total();
         let mut draws = (0..DRAWS).map(|_| self.at(fastrand::u64(..total)));
         let Some(first) = draws.find(|drawn| accept(drawn.slot)) else {
             return self.choose_among_all(accept);
         };
-        if first.open() == 0 || first.weight == total {
+        if first.open() == 0 {
+            return Some(first.slot);
+        }
+        // Beside one heavy backend, a canary would be every second draw. This keeps it within three times its share.
+        let others = total - first.weight;
+        if others < first.weight && fastrand::u64(..total) >= 2 * others {
             return Some(first.slot);
         }
         let second = (0..DRAWS).map(|_| self.draw_other(first)).find(|drawn| accept(drawn.slot));
@@ -95,7 +130,7 @@ impl Weighted {
         let mut first: Option<(f64, Drawn<'_>)> = None;
         let mut second = None;
         let mut start = 0;
-        for slot in self.chunks.iter().flat_map(|chunk| &chunk.slots) {
+        for slot in self.slots() {
             let drawn = Drawn { slot, count: &slot.count, start, weight: slot.weight };
             start += slot.weight;
             if !accept(slot) {
@@ -128,6 +163,7 @@ impl Weighted {
     }
 
     fn change(&mut self, place: usize, change: impl FnOnce(&mut Vec<Arc<Slot>>)) {
+        self.rings.take();
         let mut slots = self.chunks[place].slots.clone();
         change(&mut slots);
         let counts = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
@@ -141,8 +177,13 @@ impl Weighted {
 
 /// The index of the range that has `point`, and its start.
 fn find(sums: &[u64], point: u64) -> (usize, u64) {
-    let index = sums.partition_point(|sum| *sum <= point);
-    (index, index.checked_sub(1).map_or(0, |before| sums[before]))
+    let start_of = |index: usize| index.checked_sub(1).map_or(0, |before| sums[before]);
+    // Where the weights are equal, a division spares the search.
+    let guess = point.checked_div(sums[0]).and_then(|guess| usize::try_from(guess).ok());
+    let index = guess
+        .filter(|guess| *guess < sums.len() && (start_of(*guess)..sums[*guess]).contains(&point))
+        .unwrap_or_else(|| sums.partition_point(|sum| *sum <= point));
+    (index, start_of(index))
 }
 
 fn running_sums(weights: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
@@ -156,7 +197,7 @@ fn running_sums(weights: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
@@ -164,7 +205,7 @@ mod tests {
     use super::*;
     use crate::lb::{Backend, drain::Locals};
 
-    fn slot(locals: &Locals, number: usize, weight: u32) -> Arc<Slot> {
+    pub(in crate::lb::pool) fn slot(locals: &Locals, number: usize, weight: u32) -> Arc<Slot> {
         let entry = Arc::new(Backend { weight: Some(weight), ..Backend::default() });
         let count = locals.program.counter(&number.to_string());
         Arc::new(Slot::new(entry, ([127, 0, 0, 1], 80).into(), count, Arc::new(|_, _| {})))

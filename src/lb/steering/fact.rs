@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
 use super::floor::{Evidence, SeatState};
 use crate::NodeId;
-use crate::lb::{Backend, CircuitState, CircuitView, DrainView, HealthStatus, HealthView};
+use crate::lb::{Backend, CircuitState, CircuitView, DrainView, Health, HealthStatus, HealthView};
 
 /// A change of what is known about one backend.
 #[derive(Clone, Debug)]
@@ -13,6 +13,8 @@ pub(crate) enum Fact {
     Listed(Option<Arc<Backend>>, SystemTime),
     Drain(Option<DrainOrder>),
     Health(Results),
+    /// The result of the program's check for one of its pools, which counts there in place of `Health`.
+    PoolCheck(String, Option<Results>),
     Circuit(Results),
     /// An address outside the networks, if its host name resolves to no other.
     Resolved(Option<SocketAddr>),
@@ -58,6 +60,12 @@ impl Fact {
             own: own.map(|own| own.health.status).unwrap_or_default(),
             is_unreachable: own.is_some_and(|own| own.health.is_unreachable),
         })
+    }
+
+    pub(crate) fn of_pool_check(pool: &str, found: Option<&Health>) -> Self {
+        let results =
+            found.map(|it| Results { fleet: it.status, own: it.status, is_unreachable: it.is_unreachable });
+        Self::PoolCheck(pool.into(), results)
     }
 
     pub(crate) fn of_circuit(view: Option<&CircuitView>, me: &NodeId) -> Self {

@@ -85,6 +85,7 @@ pub(super) struct PoolBackend {
     pub(super) configured: SmallMap<(String, String), PoolMember>,
     pub(super) unused: Vec<(String, SeatState)>,
     pub(super) health: Results,
+    pub(super) pool_checks: SmallMap<String, Results>,
     pub(super) circuit: Results,
     /// The backend is new and has passed no check. From this time on it is used if nobody has checked it.
     pub(super) awaits_check: Option<Moment>,
@@ -190,8 +191,13 @@ impl PoolBackend {
             && self.configured.values().all(|member| *member != PoolMember::Unchecked)
     }
 
-    pub(super) fn evidence(&self) -> Evidence {
-        let checks = self.health.evidence(self.awaits_check.is_some());
+    /// The results of the checks that count in a pool.
+    pub(super) fn health_in(&self, pool: &str) -> Results {
+        self.pool_checks.iter().find(|(of, _)| *of == pool).map_or(self.health, |(_, results)| *results)
+    }
+
+    pub(super) fn evidence(&self, pool: &str) -> Evidence {
+        let checks = self.health_in(pool).evidence(self.awaits_check.is_some());
         let circuit = self.circuit.evidence(false);
         Evidence {
             is_ordered: self.obeyed.excludes(),
@@ -199,6 +205,14 @@ impl PoolBackend {
             fails_here: checks.fails_here || circuit.fails_here,
             is_unreachable: checks.is_unreachable || circuit.is_unreachable,
         }
+    }
+
+    /// Whether the backend has a failed verdict in a pool that this node's check does not contradict, or this node's breaker
+    /// is open.
+    pub(super) fn is_failing_in(&self, pool: &str) -> bool {
+        let Results { fleet, own, .. } = self.health_in(pool);
+        (fleet == HealthStatus::Unhealthy && own != HealthStatus::Healthy)
+            || self.circuit.own == HealthStatus::Unhealthy
     }
 
     /// The result of a balancer's own checks in a pool.
@@ -215,8 +229,9 @@ impl PoolBackend {
             return *state;
         }
         // This node's own check is the last word. A verdict from another section's checks is about another service.
-        let Evidence { fails_for_fleet, fails_here, .. } = self.evidence();
-        let fails = if self.health.own == HealthStatus::Unknown { fails_for_fleet } else { fails_here };
+        let Evidence { fails_for_fleet, fails_here, .. } = self.evidence(pool);
+        let fails =
+            if self.health_in(pool).own == HealthStatus::Unknown { fails_for_fleet } else { fails_here };
         let is_judged_elsewhere = self.obeyed.pools().next().is_none()
             && self.configured.values().any(|member| matches!(member, PoolMember::Failing));
         if self.passes_in(pool).unwrap_or(!fails || is_judged_elsewhere) {
@@ -240,7 +255,7 @@ impl PoolBackend {
             is_new: self.awaits_check.is_some(),
             state: self.state_in(pool),
             waits_since: (self.held_by.as_deref() == Some(pool)).then(|| self.ordered_at()),
-            evidence: health_pools.contains(&pool).then(|| self.evidence()),
+            evidence: health_pools.contains(&pool).then(|| self.evidence(pool)),
             has_verdict: self.obeyed.pools().any(|own| own == pool)
                 && self.health.fleet != HealthStatus::Unknown,
         };

@@ -135,6 +135,8 @@ impl Steering {
             }
             Fact::Drain(drain) => member.drain = drain,
             Fact::Health(health) => member.health = health,
+            Fact::PoolCheck(pool, Some(results)) => member.pool_checks.insert(pool, results),
+            Fact::PoolCheck(pool, None) => member.pool_checks.remove(&pool),
             Fact::Circuit(circuit) => member.circuit = circuit,
             Fact::Resolved(outside) => member.resolved_outside = outside,
             Fact::Unused(pools) => member.unused = pools,
@@ -150,6 +152,12 @@ impl Steering {
         let is_known = self.members.get(name).is_some_and(|member| member.is_known_to_balancers());
         let is_new = self.has_synced && entry.address.is_some() && !is_known;
         (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + wait)
+    }
+
+    /// Whether a backend passes the program's check in a pool other than this one.
+    pub(crate) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
+        let mut checks = self.members.get(name).into_iter().flat_map(|member| member.pool_checks.iter());
+        checks.any(|(other, results)| other != pool && results.own == HealthStatus::Healthy)
     }
 
     pub(crate) fn is_checked(&self, pool: &str) -> bool {

@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use super::member::{Orders, PoolBackend};
 use super::{
     Steering,
+    fact::Results,
     floor::{BackendCounts, SeatState, Trusted},
     pool::PoolCounts,
 };
-use crate::lb::Backend;
+use crate::lb::{Backend, HealthStatus};
 
 /// The cause for which a node does not follow the fleet on a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -91,6 +92,12 @@ pub(crate) struct Steered {
     pub(crate) is_disabled: bool,
     pub(crate) is_down: bool,
     pub(crate) is_broken: bool,
+    /// This node's own breaker is not closed.
+    pub(crate) is_broken_here: bool,
+    /// The circuit is open, but this node's own check passes.
+    pub(crate) passes_here: bool,
+    /// The pools whose floors keep the backend, although it fails and this node knows no better.
+    pub(crate) spared_in: Vec<String>,
     /// The pools in which health excludes the backend, if another pool keeps it.
     pub(crate) down_in: Vec<String>,
     /// The backend is new and has passed no check, whether or not the floor keeps it in use.
@@ -133,8 +140,16 @@ impl Steering {
             entry: member.obeyed.entry.clone(),
             is_drained: member.obeyed.is_drained || (is_undecided && wanted.is_drained),
             is_disabled: member.obeyed.is_off() || (is_undecided && wanted.is_off()),
-            is_down: trusted.excludes(member.health.evidence(awaits_check)),
+            is_down: trusted.excludes(member.health_in(deciding).evidence(awaits_check)),
             is_broken: trusted.excludes(member.circuit.evidence(false)),
+            is_broken_here: member.circuit.own == HealthStatus::Unhealthy,
+            passes_here: member.circuit != Results::default()
+                && member.health_in(deciding).own == HealthStatus::Healthy,
+            spared_in: kept
+                .iter()
+                .filter(|pool| member.is_failing_in(pool))
+                .map(|pool| (*pool).into())
+                .collect(),
             down_in: if kept.is_empty() { Vec::new() } else { failed.into_iter().map(Into::into).collect() },
             awaits_check,
             is_checked_here: awaits_check
@@ -142,7 +157,8 @@ impl Steering {
             hold: None,
             drain_hold: None,
         };
-        let fails = [member.health, member.circuit].iter().any(|it| it.evidence(false).fails_for_fleet);
+        let fails =
+            [member.health_in(deciding), member.circuit].iter().any(|it| it.evidence(false).fails_for_fleet);
         let is_spared = fails && !(steered.is_down || steered.is_broken || member.obeyed.excludes());
         steered.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
         steered.drain_hold = match &steered.hold {
@@ -164,7 +180,7 @@ impl Steering {
 
     /// Whether the results that count in a pool exclude the backend.
     fn fails_in(&self, member: &PoolBackend, pool: &str) -> bool {
-        self.trusted_in(member, pool).excludes(member.evidence())
+        self.trusted_in(member, pool).excludes(member.evidence(pool))
     }
 
     fn hold(&self, member: &PoolBackend, wanted: &Orders, spared_by: Option<&str>) -> Option<Hold> {

@@ -2,7 +2,7 @@
 //!
 //! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets` that report their own
 //! drains, and the `evidence` that a success needs. `programs` has what an embedding program relies on, `pool` its choice of
-//! a backend, and `pool_layer` that choice in tower.
+//! a backend, `pool_faults` and `pool_keys` that choice under errors and by a key, and `pool_client` and `pool_layer` in tower.
 
 mod absence;
 mod evidence;
@@ -12,6 +12,10 @@ mod limits;
 mod lists;
 mod mixed;
 mod pool;
+#[cfg(feature = "tower")]
+mod pool_client;
+mod pool_faults;
+mod pool_keys;
 #[cfg(feature = "tower")]
 mod pool_layer;
 mod programs;

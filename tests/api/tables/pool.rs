@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::{entry, fleets, list, order, secs};
 
 /// A fleet whose cluster is switched off. Picks on this thread repeat from run to run.
-fn alone(rules: FleetRules, zone: Option<&str>) -> (Cluster, Fleet) {
+pub(super) fn alone(rules: FleetRules, zone: Option<&str>) -> (Cluster, Fleet) {
     fastrand::seed(7);
     let mut config = Config::default();
     config.zone = zone.map(Into::into);
@@ -29,14 +29,14 @@ fn alone(rules: FleetRules, zone: Option<&str>) -> (Cluster, Fleet) {
     (cluster, fleet)
 }
 
-fn set(fleet: &Fleet, number: u16, change: impl FnOnce(&mut Backend)) {
+pub(super) fn set(fleet: &Fleet, number: u16, change: impl FnOnce(&mut Backend)) {
     let mut entry = entry(number);
     change(&mut entry);
     fleet.backends().set(format!("web-{number}"), entry).unwrap();
 }
 
 /// Each backend's share of 10,000 picks, in whole percent.
-fn shares(mut pick: impl FnMut() -> Picked) -> BTreeMap<u16, u32> {
+pub(super) fn shares(mut pick: impl FnMut() -> Picked) -> BTreeMap<u16, u32> {
     let mut counts = BTreeMap::new();
     for _ in 0..10_000 {
         *counts.entry(pick().address().port()).or_insert(0) += 1;
@@ -45,19 +45,19 @@ fn shares(mut pick: impl FnMut() -> Picked) -> BTreeMap<u16, u32> {
 }
 
 /// The numbers of the backends that get picks.
-fn used(pool: &Pool) -> Vec<u16> {
+pub(super) fn used(pool: &Pool) -> Vec<u16> {
     let ports: BTreeSet<_> =
         (0..500).filter_map(|_| pool.pick().ok()).map(|it| it.address().port()).collect();
     ports.into_iter().collect()
 }
 
 #[track_caller]
-fn assert_near(shares: &BTreeMap<u16, u32>, expected: &[(u16, u32)]) {
+pub(super) fn assert_near(shares: &BTreeMap<u16, u32>, expected: &[(u16, u32)]) {
     let is_near = |(port, share): &(u16, u32)| shares.get(port).is_some_and(|it| it.abs_diff(*share) <= 2);
     assert!(shares.len() == expected.len() && expected.iter().all(is_near), "{shares:?}");
 }
 
-fn hold(pool: &Pool, name: &str) -> Picked {
+pub(super) fn hold(pool: &Pool, name: &str) -> Picked {
     pool.pick_where(|other, _| other == name).unwrap()
 }
 
@@ -243,7 +243,8 @@ async fn only_an_unreachable_backend_opens_its_circuit() {
     let pools = [fleets[0].pool("web"), fleets[1].pool("web")];
     (0..100).for_each(|_| hold(&pools[0], "web-1").erred());
     (0..4).for_each(|_| hold(&pools[0], "web-2").unreachable());
-    nodes.until("both spare it", |_| pools.iter().all(|pool| used(pool) == [1, 3, 4])).await;
+    nodes.until("the other spares it", |_| used(&pools[1]) == [1, 3, 4]).await;
+    assert!(!used(&pools[0]).contains(&2));
     sleep(secs(11)).await;
     assert_eq!(used(&pools[1]), [1, 2, 3, 4]);
 }

@@ -80,6 +80,20 @@ async fn an_upgraded_connection_counts_while_the_guard_of_its_extensions_lives()
     Ok(())
 }
 
+#[tokio::test]
+async fn the_host_of_the_uri_becomes_a_header_and_a_get_is_repeated_once() {
+    let (_cluster, fleet) = alone(3);
+    let attempts = &AtomicUsize::new(0);
+    let client = service_fn(|request: Request<PoolBody<String>>| async move {
+        assert_eq!(request.headers()["host"], "shop.example:8080");
+        attempts.fetch_add(1, SeqCst);
+        Err::<Response<String>, _>(io::Error::from(ErrorKind::ConnectionReset))
+    });
+    let request = Request::get("http://ann@shop.example:8080/").body(String::new()).unwrap();
+    fleet.pool("web").layer().layer(client).oneshot(request).await.unwrap_err();
+    assert_eq!(attempts.load(SeqCst), 2);
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Touch {
     Nothing,
@@ -88,7 +102,7 @@ enum Touch {
 }
 
 #[tokio::test]
-async fn only_a_request_that_could_not_connect_is_repeated_or_opens_a_circuit() {
+async fn only_a_post_that_could_not_connect_is_repeated_or_opens_a_circuit() {
     for (kind, touch, attempts, opens) in [
         (ErrorKind::ConnectionRefused, Touch::Nothing, 3, true),
         (ErrorKind::ConnectionRefused, Touch::Length, 3, true),

@@ -1,4 +1,4 @@
-//! Compares the proxy of `examples/hyper_proxy.rs` with the same proxy on a fixed list of backends, under `wrk`.
+//! Compares a proxy on `Pool::client` with the same proxy on a fixed list of backends, under `wrk`.
 //!
 //! The two take short turns, because the machine's speed varies from second to second by more than they differ.
 
@@ -36,8 +36,7 @@ pub(crate) fn run(runs: usize, seconds: u64) -> Fallible<()> {
     });
     let backends = (0..3).map(|_| of_backends.block_on(serve(hello))).collect::<Fallible<Vec<_>>>()?;
     let (_cluster, pool) = of_proxies.block_on(pool(&backends))?;
-    let with_pool =
-        of_proxies.block_on(serve(ServiceBuilder::new().layer(pool.layer()).service(client())))?;
+    let with_pool = of_proxies.block_on(serve(pool.client(|_| client())))?;
     let with_list = of_proxies.block_on(serve_fixed_list(&backends))?;
 
     let mut ratios = Vec::new();

@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::gauges::{CheckOutcome, LimitMeter};
 use phalanx::lb::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
 use tokio::time::Instant;
 
-use super::meter::{CheckOutcome, LimitMeter};
 use crate::agent::{clock, sync::lock};
 
 /// The pause between two warnings that the wait is too short.

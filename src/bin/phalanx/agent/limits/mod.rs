@@ -5,10 +5,10 @@ mod envoy;
 mod http;
 mod key;
 mod limiter;
-mod meter;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+use phalanx::for_command::gauges::LimitMeter;
 use phalanx::{
     Cluster,
     lb::{IpNetwork, LimitRules, Limits},
@@ -19,7 +19,7 @@ use tokio::{
     time::sleep,
 };
 
-use self::{limiter::Limiter, meter::LimitMeter};
+use self::limiter::Limiter;
 
 /// Connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8_192;
@@ -118,7 +118,6 @@ impl LimitPorts {
         let Self { cluster, rules, limits, settings, sockets } = self;
         let mut tasks = JoinSet::new();
         let meter = LimitMeter::new(&cluster.node_id());
-        tasks.spawn(meter.report_keys(limits.clone()));
         let limiter = Arc::new(Limiter::new(limits, rules, meter, settings.wait));
         let proxies: Arc<[IpNetwork]> = settings.trusted_proxies.into();
         for (dialect, address, socket) in sockets {

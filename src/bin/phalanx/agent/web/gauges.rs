@@ -3,29 +3,19 @@
 //! The recorder keeps a series for ever. These bypass it, so that a removed pool or balancer leaves the page, and its
 //! alert ends. All values come from this node's replica: a scrape asks no other node.
 
-use std::{
-    collections::BTreeMap,
-    fmt::{Display, Write as _},
-    time::SystemTime,
-};
+use std::fmt::{Display, Write as _};
 
-use phalanx::lb::{BackendState, BackendView, BalancerCondition, DrainState, DrainView};
+use phalanx::for_command::gauges::{self, FleetGauge, SERIES_MAX};
+use phalanx::lb::BalancerCondition;
 
 use crate::agent::Service;
 
-/// The most series of one gauge. Any peer can add pools and balancers, and Prometheus stores each series once per node.
-const SERIES_MAX: usize = 500;
-
-/// The labels of a series other than `node_id`, and its value.
-type Sample<'a, const LABELS: usize, V> = ([(&'static str, &'a str); LABELS], V);
-
 /// Renders the gauges in Prometheus's text format.
-pub(super) fn render(service: &Service, backends: &BTreeMap<String, BackendView>) -> String {
+pub(super) fn render(service: &Service) -> String {
     let mut page = GaugePage::new(service.cluster.node_id().as_str());
     let version = [("version", env!("CARGO_PKG_VERSION"))];
     page.gauge("phalanx_build_info", "Always 1; the label has the agent's version", [(version, 1)]);
-    write_backends(&mut page, backends);
-    write_pools(&mut page, service.fleet.pool_sizes());
+    page.gauges(&gauges::of_fleet(&service.fleet));
     write_unused(&mut page, service);
     let cannot_save = [([], u8::from(service.fleet.cannot_save()))];
     page.gauge(
@@ -33,28 +23,9 @@ pub(super) fn render(service: &Service, backends: &BTreeMap<String, BackendView>
         "1 while a node with persist-state cannot write its file",
         cannot_save,
     );
-    write_drains(&mut page, &service.fleet.drains().all());
     write_balancers(&mut page, service);
     page.gauge("phalanx_limit_rules", "Rules of rate limits", [([], service.control.limits().rules.len())]);
     page.finish()
-}
-
-fn write_backends(page: &mut GaugePage, backends: &BTreeMap<String, BackendView>) {
-    use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
-    let count = |state| backends.values().filter(|view| view.state == state).count();
-    let counts = [Ready, Draining, Drained, Disabled, Down, Broken].map(|it| (it.to_string(), count(it)));
-    let samples = counts.iter().map(|(state, count)| ([("state", state.as_str())], count));
-    page.gauge("phalanx_backends", "Backends by their state at this node", samples);
-}
-
-fn write_pools(page: &mut GaugePage, sizes: BTreeMap<String, (usize, usize)>) {
-    // The pools with the smallest ready share come first, so that the bound drops those that need no alert.
-    let mut pools: Vec<_> = sizes.into_iter().collect();
-    pools.sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
-    let sizes = pools.iter().map(|(pool, (size, _))| ([("pool", pool.as_str())], size));
-    page.gauge("phalanx_pool_backends", "Backends in a pool", sizes);
-    let ready = pools.iter().map(|(pool, (_, ready))| ([("pool", pool.as_str())], ready));
-    page.gauge("phalanx_pool_backends_ready", "Backends of a pool that take requests at this node", ready);
 }
 
 fn write_unused(page: &mut GaugePage, service: &Service) {
@@ -69,38 +40,6 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
         "1 for each backend that gets no requests at an agent's balancer",
         samples,
     );
-}
-
-fn write_drains(page: &mut GaugePage, drains: &BTreeMap<String, DrainView>) {
-    let in_force = || drains.iter().filter(|(_, drain)| !drain.orders.is_empty());
-    let count = |answer| in_force().filter(|(_, drain)| answer_of(drain) == answer).count();
-    let samples = ["drained", "open", "unknown", "unconfirmed"].map(|it| ([("answer", it)], count(it)));
-    page.gauge("phalanx_drains", "Drains in force, by the answer of all balancers together", samples);
-
-    let orders = in_force().flat_map(|(name, drain)| drain.orders.iter().map(move |it| (it.given_at, name)));
-    let oldest = orders.min().map(|(given_at, name)| {
-        let since_1970 = given_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        ([("backend", name.as_str())], since_1970.as_secs())
-    });
-    page.gauge(
-        "phalanx_drain_oldest_timestamp_seconds",
-        "When the oldest drain in force was ordered",
-        oldest,
-    );
-}
-
-/// The label `answer` of a drain.
-fn answer_of(drain: &DrainView) -> &'static str {
-    let mut awaited = drain.waiting_for.iter().filter_map(|node| drain.nodes.get(node));
-    if awaited.any(|node| node.is_missing || node.unknown.is_some()) {
-        "unknown"
-    } else if drain.state != DrainState::Drained {
-        "open"
-    } else if drain.unconfirmed.is_empty() {
-        "drained"
-    } else {
-        "unconfirmed"
-    }
 }
 
 fn write_balancers(page: &mut GaugePage, service: &Service) {
@@ -134,18 +73,27 @@ impl GaugePage {
         Self { text: String::new(), node_id: escaped(node_id), omitted: 0 }
     }
 
+    fn gauges(&mut self, gauges: &[FleetGauge]) {
+        for FleetGauge { name, meaning, label, samples, .. } in gauges {
+            let samples =
+                samples.iter().map(|(text, value)| (label.map(|label| (label, text.as_str())), value));
+            self.gauge(name, meaning, samples);
+        }
+    }
+
     /// Appends a gauge with its first [`SERIES_MAX`] samples, and counts the rest.
-    fn gauge<'a, const LABELS: usize, V: Display>(
+    fn gauge<'a, L: IntoIterator<Item = (&'static str, &'a str)>, V: Display>(
         &mut self,
         name: &str,
         meaning: &str,
-        samples: impl IntoIterator<Item = Sample<'a, LABELS, V>>,
+        samples: impl IntoIterator<Item = (L, V)>,
     ) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.text, "# HELP {name} {meaning}\n# TYPE {name} gauge");
         let mut samples = samples.into_iter();
         for (labels, value) in samples.by_ref().take(SERIES_MAX) {
-            let labels = labels.map(|(label, text)| format!(",{label}=\"{}\"", escaped(text))).concat();
+            let labels = labels.into_iter().map(|(label, text)| format!(",{label}=\"{}\"", escaped(text)));
+            let labels = labels.collect::<Vec<_>>().concat();
             let _ = writeln!(self.text, "{name}{{node_id=\"{}\"{labels}}} {value}", self.node_id);
         }
         self.omitted += samples.count();
@@ -170,15 +118,14 @@ fn escaped(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use phalanx::NodeId;
-    use serde_json::json;
+    use std::collections::BTreeMap;
 
     use super::*;
 
     #[test]
     fn a_name_cannot_end_its_label_or_its_line() {
         let mut page = GaugePage::new("a");
-        write_pools(&mut page, BTreeMap::from([("x\\\"} 1\ny\\".into(), (2, 1))]));
+        page.gauges(&gauges::of_pools(BTreeMap::from([("x\\\"} 1\ny\\".into(), (2, 1))])));
         let line = r#"phalanx_pool_backends{node_id="a",pool="x\\\"} 1\ny\\"} 2"#;
         assert!(page.finish().lines().any(|written| written == line));
     }
@@ -187,30 +134,10 @@ mod tests {
     fn beyond_the_bound_the_healthiest_pools_are_omitted_and_counted() {
         let healthy = (0..SERIES_MAX + 2).map(|number| (format!("pool-{number}"), (3, 3)));
         let mut page = GaugePage::new("a");
-        write_pools(&mut page, healthy.chain([("zebra".into(), (3, 1))]).collect());
+        page.gauges(&gauges::of_pools(healthy.chain([("zebra".into(), (3, 1))]).collect()));
         let text = page.finish();
         assert_eq!(text.matches("\nphalanx_pool_backends{").count(), SERIES_MAX);
         assert!(text.contains("phalanx_pool_backends_ready{node_id=\"a\",pool=\"zebra\"} 1\n"));
         assert!(text.contains("phalanx_series_omitted{node_id=\"a\"} 6\n"));
-    }
-
-    #[test]
-    fn a_drain_counts_as_drained_only_if_every_node_has_confirmed() {
-        let node = NodeId::new("b").unwrap();
-        let mut drain = DrainView::default();
-        drain.state = DrainState::Drained;
-        assert_eq!(answer_of(&drain), "drained");
-        drain.unconfirmed.insert(node.clone());
-        assert_eq!(answer_of(&drain), "unconfirmed");
-        drain.state = DrainState::Draining;
-        drain.waiting_for.insert(node.clone());
-        for (is_missing, unknown, answer) in
-            [(false, None, "open"), (true, None, "unknown"), (false, Some("it refuses"), "unknown")]
-        {
-            let progress =
-                json!({"done": false, "serves": true, "is_missing": is_missing, "unknown": unknown});
-            drain.nodes.insert(node.clone(), serde_json::from_value(progress).unwrap());
-            assert_eq!(answer_of(&drain), answer);
-        }
     }
 }

@@ -1,14 +1,9 @@
 //! The Prometheus endpoint.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use metrics::{describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use phalanx::{
-    Cluster,
-    lb::{BackendView, Fleet, HoldCause},
-    metrics::{BYTES, SECONDS},
-};
+use phalanx::metrics::{BYTES, SECONDS};
 use tokio::time::sleep;
 
 use crate::agent::{
@@ -45,37 +40,9 @@ impl Exporter {
     }
 
     pub(super) fn page(&self, service: &Service) -> HttpAnswer {
-        let backends = service.fleet.all();
         service.cluster.report_metrics();
-        report_steering(&service.cluster, &service.fleet, &backends);
         let mut page = self.0.render();
-        page.push_str(&gauges::render(service, &backends));
+        page.push_str(&gauges::render(service));
         HttpAnswer::ok("text/plain; version=0.0.4; charset=utf-8", page)
-    }
-}
-
-/// Sets the gauges that show where this node does not follow the fleet.
-fn report_steering(cluster: &Cluster, fleet: &Fleet, backends: &BTreeMap<String, BackendView>) {
-    let node = cluster.node_id().to_string();
-    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let held: Vec<_> = backends.values().filter_map(|view| Some(view.held.as_ref()?.cause)).collect();
-    describe_gauge!(
-        "phalanx_backends_held",
-        "Backends on which this node does not follow the fleet, by cause"
-    );
-    for cause in
-        [HoldCause::Order, HoldCause::Removal, HoldCause::Health, HoldCause::Address, HoldCause::Frozen]
-    {
-        let backends = held.iter().filter(|held| **held == cause).count();
-        gauge!("phalanx_backends_held", "node_id" => node.clone(), "cause" => cause.to_string())
-            .set(count(backends));
-    }
-    for (name, meaning, value) in [
-        ("phalanx_frozen", "1 while this node is frozen", fleet.is_frozen().into()),
-        ("phalanx_observing", "1 if this node only observes", fleet.is_observing().into()),
-        ("phalanx_pools_empty", "Pools in which no backend takes requests", count(fleet.empty_pools().len())),
-    ] {
-        describe_gauge!(name, meaning);
-        gauge!(name, "node_id" => node.clone()).set(value);
     }
 }

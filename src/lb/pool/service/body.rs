@@ -9,18 +9,19 @@ use std::task::{Context, Poll, ready};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
-use super::slot::Picked;
+use super::answer::{Answering, has_grpc_fault};
+use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 
 pin_project! {
-    /// A body that passes a [`PoolLayer`](crate::lb::PoolLayer). A response counts as an open request until its body ends or is
-    /// dropped. The default is empty. Needs the feature `tower`.
+    /// A body that passes a [`PoolClient`](crate::lb::PoolClient) or a [`PoolLayer`](crate::lb::PoolLayer). A response counts as an
+    /// open request until its body ends or is dropped. The default is empty. Needs the feature `tower`.
     pub struct PoolBody<B> {
         #[pin]
         inner: Option<B>,
         // A request's body, until it is first read.
         loan: Option<Arc<Loan<B>>>,
-        picked: Option<Picked>,
+        answering: Option<Answering>,
     }
 }
 
@@ -58,12 +59,17 @@ impl<B> Loan<B> {
 }
 
 impl<B> PoolBody<B> {
-    pub(super) fn of_request(loan: &Arc<Loan<B>>) -> Self {
-        Self { inner: None, loan: Some(Arc::clone(loan)), picked: None }
+    /// The pick that a response holds until its body has ended. With [`Picked::draining`], a program can end a long one.
+    pub fn picked(&self) -> Option<&Picked> {
+        self.answering.as_ref().map(|answering| &answering.picked)
     }
 
-    pub(super) const fn of_response(body: B, picked: Option<Picked>) -> Self {
-        Self { inner: Some(body), loan: None, picked }
+    pub(super) fn of_request(loan: &Arc<Loan<B>>) -> Self {
+        Self { inner: None, loan: Some(Arc::clone(loan)), answering: None }
+    }
+
+    pub(super) const fn of_response(body: B, answering: Option<Answering>) -> Self {
+        Self { inner: Some(body), loan: None, answering }
     }
 
     fn look<R>(&self, look: impl FnOnce(&B) -> R) -> Option<R> {
@@ -76,7 +82,7 @@ impl<B> PoolBody<B> {
 
 impl<B> Default for PoolBody<B> {
     fn default() -> Self {
-        Self { inner: None, loan: None, picked: None }
+        Self { inner: None, loan: None, answering: None }
     }
 }
 
@@ -105,11 +111,16 @@ impl<B: Body> Body for PoolBody<B> {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
             Some(Err(_)) | None => true,
         };
-        if let (Some(Err(_)), Some(picked)) = (&frame, &*this.picked) {
-            picked.erred();
+        let is_fault = match &frame {
+            Some(Ok(frame)) => frame.trailers_ref().is_some_and(has_grpc_fault),
+            Some(Err(_)) => true,
+            None => false,
+        };
+        if is_fault && let Some(answering) = this.answering {
+            answering.note_fault();
         }
         if has_ended {
-            *this.picked = None; // the request no longer counts as open
+            *this.answering = None; // the request no longer counts as open
         }
         Poll::Ready(frame)
     }
@@ -125,6 +136,6 @@ impl<B: Body> Body for PoolBody<B> {
 
 impl<B> fmt::Debug for PoolBody<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PoolBody").field("picked", &self.picked).finish_non_exhaustive()
+        f.debug_struct("PoolBody").field("picked", &self.picked()).finish_non_exhaustive()
     }
 }

@@ -1,12 +1,10 @@
 //! The metrics of rate limit checks.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use metrics::{Counter, counter, describe_counter, describe_gauge, gauge};
-use phalanx::{NodeId, lb::Limits};
-use tokio::time::sleep;
 
-use crate::agent::sync::lock;
+use crate::{NodeId, lb::LimitStats, util::sync::lock};
 
 const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";
@@ -14,17 +12,21 @@ const OVERFLOWS: &str = "phalanx_limit_overflows_total";
 const UNANSWERED: &str = "phalanx_limit_unanswered_total";
 /// Rules with series of their own. Any peer can add rules, so further ones are summed under `other`.
 const RULES_MAX: usize = 64;
-const REPORT_EVERY: Duration = Duration::from_secs(5);
 
+/// The result of a check under one rule.
 #[derive(Clone, Copy)]
-pub(super) enum CheckOutcome {
+#[non_exhaustive]
+pub enum CheckOutcome {
+    /// The request was within the limit.
     Allowed,
+    /// The request was refused.
     Denied,
     /// A dry run has denied a request that was served.
     WouldDeny,
 }
 
-pub(super) struct LimitMeter {
+/// Counts checks by rule and outcome.
+pub struct LimitMeter {
     node_id: String,
     unmatched: Counter,
     /// The checks of each rule, by [`CheckOutcome`].
@@ -32,22 +34,19 @@ pub(super) struct LimitMeter {
 }
 
 impl LimitMeter {
-    pub(super) fn new(node_id: &NodeId) -> Self {
+    /// Registers with the recorder that is installed now.
+    #[must_use]
+    pub fn new(node_id: &NodeId) -> Self {
         describe_counter!(
             CHECKS,
             "Rate limit checks: allowed, denied, would_deny in a dry run, or unmatched by any rule"
-        );
-        describe_gauge!(KEYS, "Rate limit buckets in memory");
-        describe_counter!(OVERFLOWS, "Times a table of rate limit buckets was full");
-        describe_counter!(
-            UNANSWERED,
-            "Strict checks that were denied because their keeper or its deputy did not answer"
         );
         let unmatched = checks(node_id.as_str(), "", "unmatched");
         Self { node_id: node_id.to_string(), unmatched, rules: Mutex::default() }
     }
 
-    pub(super) fn count(&self, rule: &str, outcome: CheckOutcome) {
+    /// Counts a check under a rule.
+    pub fn count(&self, rule: &str, outcome: CheckOutcome) {
         let mut rules = lock(&self.rules);
         let rule = if rules.len() < RULES_MAX || rules.contains_key(rule) { rule } else { "other" };
         if !rules.contains_key(rule) {
@@ -59,28 +58,25 @@ impl LimitMeter {
         rules[rule][outcome as usize].increment(1);
     }
 
-    pub(super) fn count_unmatched(&self) {
+    /// Counts a check that no rule has matched.
+    pub fn count_unmatched(&self) {
         self.unmatched.increment(1);
     }
+}
 
-    /// Reports the counts of [`Limits`] until the future is dropped.
-    #[expect(clippy::cast_precision_loss, reason = "far fewer than 2^52 buckets fit in memory")]
-    pub(super) fn report_keys(&self, limits: Limits) -> impl Future<Output = ()> + use<> {
-        let [cold, hot] =
-            ["cold", "hot"].map(|kind| gauge!(KEYS, "node_id" => self.node_id.clone(), "kind" => kind));
-        let overflows = counter!(OVERFLOWS, "node_id" => self.node_id.clone());
-        let unanswered = counter!(UNANSWERED, "node_id" => self.node_id.clone());
-        async move {
-            loop {
-                let stats = limits.stats();
-                cold.set(stats.cold_keys as f64);
-                hot.set(stats.hot_keys as f64);
-                overflows.absolute(stats.overflows);
-                unanswered.absolute(stats.unanswered);
-                sleep(REPORT_EVERY).await;
-            }
-        }
+#[expect(clippy::cast_precision_loss, reason = "far fewer than 2^52 buckets fit in memory")]
+pub(super) fn report_keys(node_id: &NodeId, stats: &LimitStats) {
+    describe_gauge!(KEYS, "Rate limit buckets in memory");
+    describe_counter!(OVERFLOWS, "Times a table of rate limit buckets was full");
+    describe_counter!(
+        UNANSWERED,
+        "Strict checks that were denied because their keeper or its deputy did not answer"
+    );
+    for (kind, keys) in [("cold", stats.cold_keys), ("hot", stats.hot_keys)] {
+        gauge!(KEYS, "node_id" => node_id.to_string(), "kind" => kind).set(keys as f64);
     }
+    counter!(OVERFLOWS, "node_id" => node_id.to_string()).absolute(stats.overflows);
+    counter!(UNANSWERED, "node_id" => node_id.to_string()).absolute(stats.unanswered);
 }
 
 fn checks(node_id: &str, rule: &str, outcome: &'static str) -> Counter {

@@ -3,7 +3,7 @@
 //! A clone would share the server's read buffer until the response, so that hyper allocates another for each request. That
 //! cost a proxy about a hundredth of its requests a second.
 
-use http::uri::{PathAndQuery, Scheme};
+use http::uri::PathAndQuery;
 use http::{Extensions, HeaderName, HeaderValue, Method, Request, Version, request::Parts};
 
 /// Ends each field of the text. No path, name or value of a header can have it.
@@ -12,7 +12,6 @@ const END: u8 = b'\n';
 pub(super) struct SpareHead {
     method: Method,
     version: Version,
-    scheme: Scheme,
     extensions: Extensions,
     /// The path, and then each header's name, and its value after a byte that says whether it is sensitive.
     text: Vec<u8>,
@@ -31,21 +30,11 @@ impl SpareHead {
             text.extend_from_slice(&[END, value.is_sensitive().into()]);
             text.extend_from_slice(value.as_bytes());
         }
-        Self {
-            method: head.method.clone(),
-            version: head.version,
-            scheme: head.uri.scheme().cloned().unwrap_or(Scheme::HTTP),
-            extensions: head.extensions.clone(),
-            text,
-        }
+        Self { method: head.method.clone(), version: head.version, extensions: head.extensions.clone(), text }
     }
 
     pub(super) const fn method(&self) -> &Method {
         &self.method
-    }
-
-    pub(super) const fn scheme(&self) -> &Scheme {
-        &self.scheme
     }
 
     /// The head, whose URI has only the path and the query.
@@ -78,7 +67,6 @@ mod tests {
             let (head, ()) = request.body(()).unwrap().into_parts();
             let spare = SpareHead::of(&head);
             let restored = spare.restore().unwrap();
-            assert_eq!(spare.scheme().as_str(), head.uri.scheme_str().unwrap_or("http"));
             assert_eq!((restored.uri.path(), restored.uri.query()), (head.uri.path(), head.uri.query()));
             assert_eq!((&restored.method, restored.version), (&head.method, head.version));
             assert_eq!((&restored.headers, restored.extensions.get()), (&head.headers, Some(&7_u8)));

@@ -1,0 +1,203 @@
+//! The gauges of a fleet's backends, pools and drains. A program passes them to its recorder, and the agent writes them itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use metrics::{Label, describe_gauge, gauge};
+
+use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
+use crate::NodeId;
+
+/// The most series of one gauge. Any peer can add pools and balancers, and Prometheus stores each series once per node.
+pub const SERIES_MAX: usize = 500;
+
+/// A gauge whose series differ in at most one label.
+pub struct FleetGauge {
+    /// The metric's name.
+    pub name: &'static str,
+    /// Its description.
+    pub meaning: &'static str,
+    /// The label's name.
+    pub label: Option<&'static str>,
+    /// Each series' label and value, the most important first.
+    pub samples: Vec<(String, u64)>,
+    /// Labels of all its series, beside `node_id`. Only a program's gauges have any.
+    common: Vec<Label>,
+}
+
+impl FleetGauge {
+    pub(super) fn single(name: &'static str, meaning: &'static str, value: usize) -> Self {
+        Self { name, meaning, label: None, samples: vec![(String::new(), value as u64)], common: Vec::new() }
+    }
+
+    fn by(
+        label: &'static str,
+        name: &'static str,
+        meaning: &'static str,
+        samples: impl IntoIterator<Item = (impl ToString, usize)>,
+    ) -> Self {
+        let samples = samples.into_iter().map(|(text, value)| (text.to_string(), value as u64)).collect();
+        Self { name, meaning, label: Some(label), samples, common: Vec::new() }
+    }
+}
+
+/// Reads all gauges from this node's replica.
+#[must_use]
+pub fn of_fleet(fleet: &Fleet) -> Vec<FleetGauge> {
+    let mut gauges = vec![
+        FleetGauge::single("phalanx_frozen", "1 while this node is frozen", fleet.is_frozen().into()),
+        FleetGauge::single("phalanx_observing", "1 if this node only observes", fleet.is_observing().into()),
+        FleetGauge::single(
+            "phalanx_pools_empty",
+            "Pools in which no backend takes requests",
+            fleet.empty_pools().len(),
+        ),
+    ];
+    gauges.extend(of_backends(&fleet.look_at_all()));
+    gauges.extend(of_pools(fleet.pool_sizes()));
+    gauges.extend(of_drains(&fleet.drains().all()));
+    gauges
+}
+
+fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
+    use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
+    use HoldCause::{Address, Frozen, Health, Order, Removal};
+
+    let in_state = |state| (state, backends.values().filter(|view| view.state == state).count());
+    let states = [Ready, Draining, Drained, Disabled, Down, Broken].map(in_state);
+    let holds: Vec<_> = backends.values().filter_map(|view| view.held.as_ref()).collect();
+    let held_for = |cause| (cause, holds.iter().filter(|hold| hold.cause == cause).count());
+    let held = [Order, Removal, Health, Address, Frozen].map(held_for);
+    [
+        FleetGauge::by("state", "phalanx_backends", "Backends by their state at this node", states),
+        FleetGauge::by(
+            "cause",
+            "phalanx_backends_held",
+            "Backends on which this node does not follow the fleet, by cause",
+            held,
+        ),
+    ]
+}
+
+/// The gauges of pools, given the size of each and its ready backends.
+#[must_use]
+pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
+    // The pools with the smallest ready share come first, so that the bound drops those that need no alert.
+    let mut pools: Vec<_> = sizes.into_iter().collect();
+    pools.sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
+    let sizes = pools.iter().map(|(pool, (size, _))| (pool, *size));
+    let ready = pools.iter().map(|(pool, (_, ready))| (pool, *ready));
+    [
+        FleetGauge::by("pool", "phalanx_pool_backends", "Backends in a pool", sizes),
+        FleetGauge::by(
+            "pool",
+            "phalanx_pool_backends_ready",
+            "Backends of a pool that take requests at this node",
+            ready,
+        ),
+    ]
+}
+
+/// The gauge of the backends that a program's pools have set aside.
+pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
+    let meaning = "1 for each backend that gets only trial requests at this balancer";
+    let samples = backends.iter().map(|name| (name, 1));
+    let common = vec![Label::new("agent", node.to_string()), Label::new("cause", "failing")];
+    FleetGauge { common, ..FleetGauge::by("backend", "phalanx_backend_unused", meaning, samples) }
+}
+
+fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
+    let in_force = || drains.iter().filter(|(_, drain)| !drain.orders.is_empty());
+    let with_answer = |answer| (answer, in_force().filter(|(_, drain)| answer_of(drain) == answer).count());
+    let answers = ["drained", "open", "unknown", "unconfirmed"].map(with_answer);
+    let orders = in_force().flat_map(|(name, drain)| drain.orders.iter().map(move |it| (it.given_at, name)));
+    let oldest = orders.min().map(|(given_at, name)| {
+        (name.clone(), given_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs())
+    });
+    [
+        FleetGauge::by(
+            "answer",
+            "phalanx_drains",
+            "Drains in force, by the answer of all balancers together",
+            answers,
+        ),
+        FleetGauge {
+            name: "phalanx_drain_oldest_timestamp_seconds",
+            meaning: "When the oldest drain in force was ordered",
+            label: Some("backend"),
+            samples: oldest.into_iter().collect(),
+            common: Vec::new(),
+        },
+    ]
+}
+
+/// The label `answer` of a drain.
+fn answer_of(drain: &DrainView) -> &'static str {
+    let mut awaited = drain.waiting_for.iter().filter_map(|node| drain.nodes.get(node));
+    if awaited.any(|node| node.is_missing || node.unknown.is_some()) {
+        "unknown"
+    } else if drain.state != DrainState::Drained {
+        "open"
+    } else if drain.unconfirmed.is_empty() {
+        "drained"
+    } else {
+        "unconfirmed"
+    }
+}
+
+/// The series that a program's recorder got in the last report.
+#[derive(Default)]
+pub(super) struct RecordedSeries(BTreeSet<(&'static str, Vec<Label>)>);
+
+impl RecordedSeries {
+    /// A recorder cannot remove a series. One that has ended gets NaN, for which no alert fires.
+    pub(super) fn replace(&mut self, node: &NodeId, mut gauges: Vec<FleetGauge>) {
+        let omitted = gauges.iter().map(|gauge| gauge.samples.len().saturating_sub(SERIES_MAX)).sum();
+        gauges.push(FleetGauge::single(
+            "phalanx_series_omitted",
+            "Series left out because a gauge has too many",
+            omitted,
+        ));
+        let before = std::mem::take(&mut self.0);
+        for FleetGauge { name, meaning, label, samples, common } in gauges {
+            describe_gauge!(name, meaning);
+            for (text, value) in samples.into_iter().take(SERIES_MAX) {
+                let mut labels = vec![Label::new("node_id", node.to_string())];
+                labels.extend_from_slice(&common);
+                labels.extend(label.map(|label| Label::new(label, text)));
+                #[expect(clippy::cast_precision_loss, reason = "counts and seconds are far below 2^52")]
+                gauge!(name, labels.clone()).set(value as f64);
+                self.0.insert((name, labels));
+            }
+        }
+        for (name, labels) in before.difference(&self.0) {
+            gauge!(*name, labels.clone()).set(f64::NAN);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_counts_as_drained_only_if_every_node_has_confirmed() {
+        let node = NodeId::new("b").unwrap();
+        let mut drain = DrainView { state: DrainState::Drained, ..DrainView::default() };
+        assert_eq!(answer_of(&drain), "drained");
+        drain.unconfirmed.insert(node.clone());
+        assert_eq!(answer_of(&drain), "unconfirmed");
+        drain.state = DrainState::Draining;
+        drain.waiting_for.insert(node.clone());
+        for (is_missing, unknown, answer) in
+            [(false, None, "open"), (true, None, "unknown"), (false, Some("it refuses"), "unknown")]
+        {
+            let progress =
+                json!({"done": false, "serves": true, "is_missing": is_missing, "unknown": unknown});
+            drain.nodes.insert(node.clone(), serde_json::from_value(progress).unwrap());
+            assert_eq!(answer_of(&drain), answer);
+        }
+    }
+}

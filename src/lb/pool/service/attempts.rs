@@ -1,0 +1,110 @@
+//! A request on its way through up to three backends: which gets it, in what form, and whether it may be repeated.
+
+use std::sync::Arc;
+
+use http::uri::{PathAndQuery, Scheme};
+use http::{HeaderValue, Method, Response, StatusCode, Uri, request::Parts};
+use http_body::Body;
+
+use super::answer::{Answering, Unanswered, has_grpc_fault};
+use super::{BoxError, body::PoolBody, failure::AttemptFailure, spare_head::SpareHead};
+use crate::lb::pool::{NoBackend, Pool, Upstream, slot::Slot};
+
+const ATTEMPTS_MAX: usize = 3;
+
+pub(super) struct Attempts {
+    spare: SpareHead,
+    scheme: Scheme,
+    /// The hash of the request's key.
+    key: Option<u64>,
+    pub(super) failed: Vec<(Upstream, AttemptFailure)>,
+}
+
+impl Attempts {
+    pub(super) fn new(head: &Parts, scheme: Scheme, key: Option<u64>) -> Self {
+        Self { spare: SpareHead::of(head), scheme, key, failed: Vec::new() }
+    }
+
+    /// Picks a backend that has not failed the request. If there is none, one that has accepted a connection may get another.
+    pub(super) fn pick(&self, pool: &Pool) -> Result<Unanswered, NoBackend> {
+        let untried = pool.roster.pick(pool.scope, self.key, &|slot| self.failure_at(slot).is_none());
+        let picked = untried.or_else(|_| {
+            pool.roster.pick(pool.scope, self.key, &|slot| {
+                matches!(self.failure_at(slot), Some(AttemptFailure::Unprocessed | AttemptFailure::Later))
+            })
+        });
+        picked.map(Unanswered::new)
+    }
+
+    fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
+        let mut failed = self.failed.iter();
+        let last =
+            failed.rfind(|(at, _)| at.name() == slot.name() && at.address() == slot.upstream.address());
+        last.map(|(_, failure)| *failure)
+    }
+
+    /// The head for an attempt: the `original` or else its copy, with the backend's address in the URI.
+    pub(super) fn head_for(&self, attempt: &Unanswered, original: Option<Parts>) -> Result<Parts, BoxError> {
+        let mut head = original.map_or_else(|| self.spare.restore(), Ok)?;
+        let picked = attempt.picked();
+        let authority =
+            picked.authority().ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
+        let mut uri = std::mem::take(&mut head.uri).into_parts();
+        uri.scheme = Some(self.scheme.clone());
+        uri.authority = Some(authority.clone());
+        uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
+        head.uri = Uri::from_parts(uri)?;
+        Ok(head)
+    }
+
+    /// Reports a failed attempt. Returns whether another may follow, if the body is still at hand.
+    pub(super) fn fail(&mut self, attempt: Unanswered, failure: AttemptFailure) -> bool {
+        let picked = attempt.end();
+        match failure {
+            AttemptFailure::Unreachable => picked.unreachable(),
+            AttemptFailure::NotConnected | AttemptFailure::Unprocessed => picked.note_error(),
+            AttemptFailure::Later => picked.erred(),
+        }
+        // Only once, so that a request that kills its backend does not go on to all (RFC 9110, 9.2.2).
+        let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
+        self.failed.push((picked.upstream().clone(), failure));
+        self.failed.len() < ATTEMPTS_MAX && (failure != AttemptFailure::Later || may_arrive_again)
+    }
+
+    pub(super) fn is_idempotent(&self) -> bool {
+        self.spare.method().is_idempotent()
+    }
+
+    pub(super) fn may_have_arrived(&self) -> bool {
+        self.failed.iter().any(|(_, failure)| *failure == AttemptFailure::Later)
+    }
+
+    /// Lets a response name its backend, and hold the pick for as long as the backend works on the request.
+    pub(super) fn answer<B: Body>(
+        &self,
+        attempt: Unanswered,
+        mut response: Response<B>,
+    ) -> Response<PoolBody<B>> {
+        let picked = attempt.end();
+        let status = response.status();
+        response.extensions_mut().insert(picked.upstream().clone());
+        let is_tunnel = self.spare.method() == Method::CONNECT && status.is_success();
+        if is_tunnel || status == StatusCode::SWITCHING_PROTOCOLS {
+            picked.succeeded();
+            response.extensions_mut().insert(Arc::new(picked));
+            return response.map(PoolBody::from);
+        }
+        let mut answering = Answering::new(picked);
+        if status.is_server_error() || has_grpc_fault(response.headers()) {
+            answering.note_fault();
+        }
+        let has_more = !response.body().is_end_stream();
+        response.map(|body| PoolBody::of_response(body, has_more.then_some(answering)))
+    }
+}
+
+/// The host and port of a URI, as a `Host` header has them.
+pub(super) fn host_of(uri: &Uri) -> Option<HeaderValue> {
+    let without_user = uri.authority()?.as_str().rsplit('@').next()?;
+    HeaderValue::from_str(without_user).ok()
+}

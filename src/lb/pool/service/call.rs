@@ -1,0 +1,59 @@
+//! One call of a backend's client.
+//!
+//! A ready client gets its request at once. So the usual future holds neither, and is cheap to allocate and to move.
+
+use std::task::{Context, Poll, Waker};
+use std::{future::poll_fn, pin::Pin};
+
+use http::{Request, Response};
+use pin_project_lite::pin_project;
+use tower_service::Service;
+
+use super::{BoxError, request_body::RequestBody};
+
+type Answer<Out> = Result<Response<Out>, BoxError>;
+
+pin_project! {
+    #[project = Pinned]
+    pub(super) enum BackendCall<F, Out> {
+        Sent { #[pin] answer: F },
+        Boxed { answer: Pin<Box<dyn Future<Output = Answer<Out>> + Send>> },
+    }
+}
+
+impl<F: Send, Out> BackendCall<F, Out> {
+    pub(super) fn begin<S>(mut client: S, request: Request<RequestBody>) -> Self
+    where
+        S: Service<Request<RequestBody>, Response = Response<Out>, Future = F> + Send + 'static,
+        S::Error: Into<BoxError>,
+        F: Future<Output = Result<Response<Out>, S::Error>>,
+    {
+        match client.poll_ready(&mut Context::from_waker(Waker::noop())).map_err(Into::into) {
+            Poll::Ready(Ok(())) => Self::Sent { answer: client.call(request) },
+            Poll::Ready(Err(error)) => Self::boxed(async { Err(error) }),
+            Poll::Pending => Self::boxed(async move {
+                poll_fn(|cx| client.poll_ready(cx)).await.map_err(Into::into)?;
+                client.call(request).await.map_err(Into::into)
+            }),
+        }
+    }
+
+    pub(super) fn boxed(answer: impl Future<Output = Answer<Out>> + Send + 'static) -> Self {
+        Self::Boxed { answer: Box::pin(answer) }
+    }
+}
+
+impl<F, Out, E> Future for BackendCall<F, Out>
+where
+    F: Future<Output = Result<Response<Out>, E>>,
+    E: Into<BoxError>,
+{
+    type Output = Answer<Out>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer<Out>> {
+        match self.project() {
+            Pinned::Sent { answer } => answer.poll(cx).map_err(Into::into),
+            Pinned::Boxed { answer } => answer.as_mut().poll(cx),
+        }
+    }
+}

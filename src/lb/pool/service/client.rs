@@ -1,0 +1,345 @@
+//! A tower service that keeps one client for each backend of a pool.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::{Context, Poll};
+use std::{error::Error, fmt, io, pin::Pin, pin::pin, time::Duration};
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
+use http::uri::{InvalidUri, Scheme};
+use http::{HeaderValue, Method, Request, Response, Version, request::Parts};
+use http_body::Body;
+use hyper_util::client::legacy;
+use tokio::{sync::Semaphore, time::timeout};
+use tower_service::Service;
+
+use super::attempts::{Attempts, host_of};
+use super::call::BackendCall;
+use super::request_body::{RequestBody, Upload};
+use super::{BoxError, answer::Unanswered, body::PoolBody, failure::AttemptFailure};
+use crate::lb::pool::{Pool, Upstream, causes::causes, causes::io_kinds};
+use crate::types::members::owner_hash;
+
+/// The most requests that have a client of their own at a time. A lost connection of HTTP/2 may have had thousands.
+const FRESH_MAX: usize = 64;
+
+type KeyHash = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
+
+impl Pool {
+    /// Returns a tower service that sends each request to a backend of this pool. Needs the feature `tower`.
+    ///
+    /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for HTTP/1, an
+    /// [`Http2Client`](crate::lb::Http2Client), or tonic's `Channel`. It chooses the name that TLS verifies. Each request
+    /// reaches the client with the backend's address in its URI, and its own host in the `Host` header. `make` is also called
+    /// for a request that needs a new connection, so it should not clone one client.
+    ///
+    /// # Examples
+    /// See [`PoolClient`].
+    pub fn client<S>(&self, make: impl Fn(&Upstream) -> S + Send + Sync + 'static) -> PoolClient<S> {
+        static LAST_ID: AtomicU64 = AtomicU64::new(0);
+        let id = LAST_ID.fetch_add(1, Relaxed);
+        let clients =
+            Clients { id, pool: self.clone(), make: Box::new(make), fresh: Semaphore::new(FRESH_MAX).into() };
+        let rules = Rules { scheme: Scheme::HTTP, key: None, limit: None };
+        PoolClient(Arc::new(Sender { clients: Arc::new(clients), rules }))
+    }
+}
+
+/// A tower service that balances HTTP requests over a pool: see [`Pool::client`]. Clones are cheap, and share their
+/// connections. Needs the feature `tower`.
+///
+/// - **The backend gets the request's host:** that of the URI, or else the `Host` header. The request's scheme and version
+///   are ignored.
+/// - **A request counts for drains** until its response body ends or is dropped. After an upgrade, such as to a WebSocket,
+///   the response's extensions have an `Arc<Picked>` instead: keep a clone for as long as the connection lasts. A backend's
+///   client is dropped with its last request after a drain or a removal.
+/// - **Errors [set a backend aside](Pool):** a 5xx status, a reset, a time-out, a future that is dropped before the answer,
+///   and gRPC's server faults in the head or the trailers.
+/// - **A request is repeated where that is safe,** in up to three attempts: if the backend provably has not processed it, or
+///   once if its method is idempotent and no answer has begun. At most 64 KiB of its body may have been read. So a POST is
+///   never processed twice. After a backend has closed a connection of HTTP/1 under a request, its next 200 POSTs get new ones.
+///
+/// A response's extensions have its [`Upstream`]. The error is a [`NoBackend`](crate::lb::NoBackend) or an [`UpstreamError`].
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use hyper_util::client::legacy::{Client, connect::HttpConnector};
+/// use hyper_util::rt::{TokioExecutor, TokioTimer};
+/// use tower::{BoxError, ServiceExt};
+///
+/// # async fn example(pool: phalanx::lb::Pool) -> Result<(), BoxError> {
+/// let client = pool.client(|_backend| {
+///     let mut connector = HttpConnector::new();
+///     connector.set_connect_timeout(Some(Duration::from_secs(1)));
+///     Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector)
+/// });
+/// let client = client.answer_within(Duration::from_secs(30)).by_key(|head| head.headers.get("x-user").cloned());
+/// let response = client.oneshot(hyper::Request::get("http://shop.example/cart").body(String::new())?).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[must_use]
+pub struct PoolClient<S>(Arc<Sender<S>>);
+
+struct Sender<S> {
+    clients: Arc<Clients<S>>,
+    rules: Rules,
+}
+
+#[derive(Clone)]
+struct Rules {
+    scheme: Scheme,
+    key: Option<Arc<KeyHash>>,
+    limit: Option<Duration>,
+}
+
+struct Clients<S> {
+    /// Names this service's client among those of a backend.
+    id: u64,
+    pool: Pool,
+    make: Box<dyn Fn(&Upstream) -> S + Send + Sync>,
+    fresh: Arc<Semaphore>,
+}
+
+impl<S> PoolClient<S> {
+    /// Gives every request the scheme `https` in place of `http`, for a client with TLS.
+    pub fn https(self) -> Self {
+        self.with(Rules { scheme: Scheme::HTTPS, ..self.0.rules.clone() })
+    }
+
+    /// Chooses each request's backend [by its key](Pool::pick_by), or by load if `key` returns `None`. The head that `key` sees
+    /// has its host in the `Host` header.
+    pub fn by_key<K: AsRef<[u8]>>(self, key: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static) -> Self {
+        let hash = move |head: &Parts| Some(owner_hash(key(head)?.as_ref()));
+        self.with(Rules { key: Some(Arc::new(hash)), ..self.0.rules.clone() })
+    }
+
+    /// Gives up an attempt if the head of its response has not arrived `limit` after the last part of the request was sent.
+    /// Unlike a limit around the service, this lets a long upload end, and another backend answer. By default there is none.
+    pub fn answer_within(self, limit: Duration) -> Self {
+        self.with(Rules { limit: Some(limit), ..self.0.rules.clone() })
+    }
+
+    fn with(&self, rules: Rules) -> Self {
+        Self(Arc::new(Sender { clients: Arc::clone(&self.0.clients), rules }))
+    }
+}
+
+impl<S, In, Out> Service<Request<In>> for PoolClient<S>
+where
+    S: Service<Request<RequestBody>, Response = Response<Out>> + Clone + Send + Sync + 'static,
+    S::Error: Into<BoxError>,
+    S::Future: Send,
+    In: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    Out: Body + Send + 'static,
+{
+    type Response = Response<PoolBody<Out>>;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<PoolBody<Out>>, BoxError>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<In>) -> Self::Future {
+        let (mut head, body) = request.into_parts();
+        as_http1(&mut head);
+        announce_body(&mut head, &body);
+        let Rules { scheme, key, .. } = &self.0.rules;
+        let attempts = Attempts::new(&head, scheme.clone(), key.as_ref().and_then(|key| key(&head)));
+        let attempt = match attempts.pick(&self.0.clients.pool) {
+            Ok(attempt) => attempt,
+            Err(error) => return Box::pin(async { Err(error.into()) }),
+        };
+        let upload = Upload::new(body);
+        let body = upload.begin().expect("nothing has read it");
+        let call = self.0.begin(&attempts, &attempt, Some(head), body);
+        Box::pin(Arc::clone(&self.0).follow(attempts, attempt, upload, call))
+    }
+}
+
+impl<S, Out> Sender<S>
+where
+    S: Service<Request<RequestBody>, Response = Response<Out>, Error: Into<BoxError>, Future: Send>
+        + Clone
+        + Send
+        + Sync
+        + 'static,
+    Out: Body + 'static,
+{
+    /// Hands a request to the client of an attempt's backend.
+    fn begin(
+        &self,
+        attempts: &Attempts,
+        attempt: &Unanswered,
+        head: Option<Parts>,
+        body: RequestBody,
+    ) -> BackendCall<S::Future, Out> {
+        let request = match attempts.head_for(attempt, head) {
+            Ok(head) => Request::from_parts(head, body),
+            Err(error) => return BackendCall::boxed(async { Err(error) }),
+        };
+        let Clients { id, make, fresh, .. } = &*self.clients;
+        let slot = attempt.picked().slot();
+        // A request's last chance must not meet a kept connection that its backend is closing.
+        let is_wary =
+            attempts.may_have_arrived() || (!attempts.is_idempotent() && slot.clients.take_wary_request());
+        if is_wary && let Ok(place) = Arc::clone(fresh).try_acquire_owned() {
+            let call = BackendCall::begin(make(&slot.upstream), request);
+            return BackendCall::boxed(async move {
+                let _place = place;
+                call.await
+            });
+        }
+        BackendCall::begin(slot.clients.get_or(*id, || make(&slot.upstream)), request)
+    }
+
+    /// Awaits the first attempt, and makes further ones.
+    async fn follow(
+        self: Arc<Self>,
+        mut attempts: Attempts,
+        mut attempt: Unanswered,
+        upload: Upload,
+        mut call: BackendCall<S::Future, Out>,
+    ) -> Result<Response<PoolBody<Out>>, BoxError> {
+        loop {
+            let error = match within(self.rules.limit, &upload, pin!(call)).await {
+                Ok(response) => return Ok(attempts.answer(attempt, response)),
+                Err(source) => UpstreamError { upstream: attempt.picked().upstream().clone(), source },
+            };
+            let may_repeat = fail(&mut attempts, attempt, &upload, &error, self.clients.id);
+            let Some(body) = may_repeat.then(|| upload.begin()).flatten() else { return Err(error.into()) };
+            attempt = attempts.pick(&self.clients.pool).map_err(|_| error)?;
+            call = self.begin(&attempts, &attempt, None, body);
+        }
+    }
+}
+
+/// Reports a failed attempt of the service `id`. Returns whether another may follow.
+fn fail(
+    attempts: &mut Attempts,
+    attempt: Unanswered,
+    upload: &Upload,
+    error: &UpstreamError,
+    id: u64,
+) -> bool {
+    let is_stalled_upload = error.source.is::<Silence>() && upload.is_awaited();
+    let has_bad_host = error.source.is::<InvalidUri>();
+    if upload.has_failed() || is_stalled_upload || has_bad_host {
+        drop(attempt.end()); // the fault is the caller's
+        return false;
+    }
+    let slot = attempt.picked().slot();
+    if slot.is_set_aside() {
+        slot.clients.remove(id); // its connection may be dead without having ended
+    }
+    let failure = AttemptFailure::of(&*error.source, upload.was_seen());
+    // Only HTTP/1 closes a connection without saying which requests it has taken.
+    if failure == AttemptFailure::Later && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>) {
+        slot.clients.note_reset();
+    }
+    attempts.fail(attempt, failure)
+}
+
+/// Awaits an answer until `limit` after the body was last read.
+async fn within<T>(
+    limit: Option<Duration>,
+    upload: &Upload,
+    mut answer: Pin<&mut impl Future<Output = Result<T, BoxError>>>,
+) -> Result<T, BoxError> {
+    let Some(limit) = limit else { return answer.await };
+    let mut rest = limit;
+    loop {
+        if let Ok(answer) = timeout(rest, answer.as_mut()).await {
+            return answer;
+        }
+        rest = upload.last_read().map_or(Duration::ZERO, |read| limit.saturating_sub(read.elapsed()));
+        if rest.is_zero() {
+            return Err(Silence(limit).into());
+        }
+    }
+}
+
+/// Gives a head the form that every client takes: HTTP/1.1, with a `Host` and one `Cookie` (RFC 9113, 8.2.3 and 8.3.1).
+fn as_http1(head: &mut Parts) {
+    if let Some(host) = host_of(&head.uri) {
+        head.headers.insert(HOST, host);
+    }
+    if head.version >= Version::HTTP_2 {
+        let cookies: Vec<_> = head.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        if cookies.len() > 1
+            && let Ok(mut joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+        {
+            joined.set_sensitive(head.headers.get_all(COOKIE).iter().any(HeaderValue::is_sensitive));
+            head.headers.insert(COOKIE, joined);
+        }
+    }
+    head.version = Version::HTTP_11;
+}
+
+/// Marks a GET whose body has no known length as chunked. Otherwise hyper would send it without its body.
+fn announce_body(head: &mut Parts, body: &impl Body) {
+    let has_open_length = !body.is_end_stream() && body.size_hint().exact().is_none();
+    if has_open_length && head.method == Method::GET && !head.headers.contains_key(CONTENT_LENGTH) {
+        head.headers.entry(TRANSFER_ENCODING).or_insert(HeaderValue::from_static("chunked"));
+    }
+}
+
+impl<S> Drop for Clients<S> {
+    fn drop(&mut self) {
+        self.pool.roster.drop_clients(self.id);
+    }
+}
+
+impl<S> Clone for PoolClient<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<S> fmt::Debug for PoolClient<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PoolClient").field("pool", &self.0.clients.pool).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("no answer within {0:?}")]
+struct Silence(Duration);
+
+/// The last attempt of a [`PoolClient`] has failed. A proxy answers 502, or 504 after a time-out. Needs the feature `tower`.
+#[derive(Debug)]
+pub struct UpstreamError {
+    upstream: Upstream,
+    source: BoxError,
+}
+
+impl UpstreamError {
+    /// The backend of the last attempt.
+    #[must_use]
+    pub const fn upstream(&self) -> &Upstream {
+        &self.upstream
+    }
+
+    /// Whether the backend has not connected or [answered](PoolClient::answer_within) in time.
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        self.source.is::<Silence>() || io_kinds(&*self.source).any(|kind| kind == io::ErrorKind::TimedOut)
+    }
+}
+
+impl fmt::Display for UpstreamError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The outer errors of clients say little, such as "client error (Connect)".
+        let cause = causes(&*self.source).last().unwrap_or(&*self.source);
+        write!(f, "backend {}: {cause}", self.upstream)
+    }
+}
+
+impl Error for UpstreamError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&*self.source)
+    }
+}

@@ -1,0 +1,53 @@
+//! Tells from a client's error whether the backend may have processed the request.
+
+use std::{error::Error, io};
+
+use hyper_util::client::legacy;
+
+use super::http2::NotConnected;
+use crate::lb::pool::causes::{causes, io_kinds, is_unreachable};
+
+/// The meaning of a client's error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AttemptFailure {
+    /// The backend has refused the connection, has no route, or has not answered it in time.
+    Unreachable,
+    /// No connection was made for another reason, which may be this host's. With HTTP/2, hyper also gives no reason to a
+    /// request that has waited for another one's connection.
+    NotConnected,
+    /// The connection ended before the request was written, or the backend says that it has not processed it (RFC 9113, 8.7).
+    Unprocessed,
+    /// The backend may have processed the request.
+    Later,
+}
+
+impl AttemptFailure {
+    /// A client that has not `seen` the body has sent nothing, since it needs the length to write the head.
+    pub(super) fn of(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
+        let is_connect = causes(error).any(|cause| {
+            cause.is::<NotConnected>() || cause.downcast_ref().is_some_and(legacy::Error::is_connect)
+        });
+        // An established connection can time out or lose its route too.
+        let is_unsent = is_connect || !has_seen_body;
+        if io_kinds(error)
+            .any(|kind| kind == io::ErrorKind::ConnectionRefused || (is_unsent && is_unreachable(kind)))
+        {
+            Self::Unreachable
+        } else if is_connect {
+            Self::NotConnected
+        } else if causes(error).any(is_unprocessed) {
+            Self::Unprocessed
+        } else {
+            Self::Later
+        }
+    }
+}
+
+fn is_unprocessed(error: &(dyn Error + 'static)) -> bool {
+    if let Some(error) = error.downcast_ref::<h2::Error>() {
+        // h2 passes a GOAWAY only to the streams after the last one that the backend has taken.
+        return error.is_remote()
+            && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM));
+    }
+    error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+}

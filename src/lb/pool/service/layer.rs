@@ -1,0 +1,213 @@
+//! A tower layer that sends each request of an HTTP client to a backend of a pool.
+
+use std::task::{Context, Poll, ready};
+use std::{fmt, pin::Pin, sync::Arc};
+
+use http::{Request, Response, Version, header::HOST, request::Parts, uri::Scheme};
+use http_body::Body;
+use pin_project_lite::pin_project;
+use tower_layer::Layer;
+use tower_service::Service;
+
+use super::attempts::{Attempts, host_of};
+use super::body::{Loan, PoolBody};
+use super::{BoxError, answer::Unanswered, failure::AttemptFailure};
+use crate::lb::Pool;
+
+impl Pool {
+    /// Returns a tower layer that sends each request of an HTTP client to a backend of this pool. Needs the feature `tower`.
+    /// New programs should use [`client`](Self::client).
+    pub fn layer(&self) -> PoolLayer {
+        PoolLayer(Arc::new(self.clone()))
+    }
+}
+
+/// A tower layer that picks a backend for each request, and puts its address into the URI. Needs the feature `tower`.
+///
+/// **Prefer [`Pool::client`].** The layer counts, judges and repeats requests by the same [rules](crate::lb::PoolClient), but has
+/// one client for all backends, and so these limits:
+///
+/// - Over HTTP/2, a backend gets its own address in place of the request's host. Over HTTP/1 it gets the `Host` header, or
+///   else the host of the URI.
+/// - The URI keeps its scheme, which a proxy's visitor chooses, and a TLS connector needs one fixed name for all backends.
+/// - A request is repeated only if its body is unread, and may meet another closing connection.
+/// - Idle connections outlast a drain.
+///
+/// The error is a [`NoBackend`](crate::lb::NoBackend), or that of the client.
+///
+/// # Examples
+/// ```
+/// use hyper_util::client::legacy::{Client, connect::HttpConnector};
+/// use hyper_util::rt::TokioExecutor;
+/// use tower::{BoxError, ServiceBuilder, ServiceExt};
+///
+/// # async fn example(pool: phalanx::lb::Pool) -> Result<(), BoxError> {
+/// let mut connector = HttpConnector::new();
+/// connector.set_connect_timeout(Some(std::time::Duration::from_secs(1)));
+/// let client = ServiceBuilder::new().layer(pool.layer()).service(Client::builder(TokioExecutor::new()).build(connector));
+/// let response = client.oneshot(hyper::Request::get("/status").body(String::new())?).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct PoolLayer(Arc<Pool>);
+
+impl<S> Layer<S> for PoolLayer {
+    type Service = PoolService<S>;
+
+    fn layer(&self, inner: S) -> PoolService<S> {
+        PoolService { inner, pool: Arc::clone(&self.0) }
+    }
+}
+
+/// An HTTP client behind a [`PoolLayer`]. Needs the feature `tower`.
+#[derive(Clone, Debug)]
+pub struct PoolService<S> {
+    inner: S,
+    pool: Arc<Pool>,
+}
+
+impl<S, In, Out> Service<Request<In>> for PoolService<S>
+where
+    S: Service<Request<PoolBody<In>>, Response = Response<Out>> + Clone,
+    S::Error: Into<BoxError>,
+    Out: Body,
+{
+    type Response = Response<PoolBody<Out>>;
+    type Error = BoxError;
+    type Future = PoolFuture<S, S::Future, In>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.inner.poll_ready(cx).map_err(Into::into)
+    }
+
+    fn call(&mut self, request: Request<In>) -> Self::Future {
+        let (mut head, body) = request.into_parts();
+        // A server of HTTP/2 may refuse a `Host` that differs from the authority.
+        if head.version < Version::HTTP_2
+            && let Some(host) = host_of(&head.uri)
+        {
+            head.headers.entry(HOST).or_insert(host);
+        }
+        let scheme = head.uri.scheme().cloned().unwrap_or(Scheme::HTTP);
+        let mut exchange = Exchange {
+            client: self.inner.clone(),
+            pool: Arc::clone(&self.pool),
+            attempts: Attempts::new(&head, scheme, None),
+            stage: Stage::Over,
+        };
+        let prepared = match exchange.attempts.pick(&self.pool) {
+            Ok(attempt) => exchange.prepare(attempt, Some(head), body),
+            Err(no_backend) => Err(no_backend.into()),
+        };
+        let sending = match prepared {
+            Ok(request) => Some(self.inner.call(request)),
+            Err(error) => {
+                exchange.stage = Stage::Failed(error);
+                None
+            }
+        };
+        PoolFuture { sending, exchange }
+    }
+}
+
+pin_project! {
+    /// The response of a [`PoolService`]. Dropping it ends the request. Needs the feature `tower`.
+    #[must_use = "a future does nothing unless it is polled"]
+    pub struct PoolFuture<S, F, In> {
+        #[pin]
+        sending: Option<F>,
+        exchange: Exchange<S, In>,
+    }
+}
+
+/// A request on its way through up to three backends.
+struct Exchange<S, In> {
+    /// The client for further attempts.
+    client: S,
+    pool: Arc<Pool>,
+    attempts: Attempts,
+    stage: Stage<In>,
+}
+
+enum Stage<In> {
+    Sending(Unanswered, Arc<Loan<In>>),
+    /// The next attempt waits for the client. The error is that of the last one.
+    Waiting(In, BoxError),
+    Failed(BoxError),
+    Over,
+}
+
+impl<S, F, In, Out> Future for PoolFuture<S, F, In>
+where
+    S: Service<Request<PoolBody<In>>, Response = Response<Out>, Future = F>,
+    F: Future<Output = Result<Response<Out>, S::Error>>,
+    S::Error: Into<BoxError>,
+    Out: Body,
+{
+    type Output = Result<Response<PoolBody<Out>>, BoxError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let mut this = self.project();
+        let exchange = this.exchange;
+        loop {
+            let mut answer = None;
+            if let Some(sending) = this.sending.as_mut().as_pin_mut() {
+                answer = Some(ready!(sending.poll(cx)));
+                this.sending.set(None); // it may still have the body
+            } else if matches!(exchange.stage, Stage::Waiting(..)) {
+                ready!(exchange.client.poll_ready(cx)).map_err(Into::into)?;
+            }
+            match (std::mem::replace(&mut exchange.stage, Stage::Over), answer) {
+                (Stage::Sending(attempt, _), Some(Ok(response))) => {
+                    return Poll::Ready(Ok(exchange.attempts.answer(attempt, response)));
+                }
+                (Stage::Sending(attempt, loan), Some(Err(error))) => {
+                    exchange.fail(attempt, loan, error.into())?;
+                }
+                (Stage::Waiting(body, error), _) => {
+                    let Ok(attempt) = exchange.attempts.pick(&exchange.pool) else {
+                        return Poll::Ready(Err(error));
+                    };
+                    let request = exchange.prepare(attempt, None, body)?;
+                    this.sending.set(Some(exchange.client.call(request)));
+                }
+                (Stage::Failed(error), _) => return Poll::Ready(Err(error)),
+                (Stage::Sending(..) | Stage::Over, _) => {
+                    return Poll::Ready(Err("the future of a request was polled after its end".into()));
+                }
+            }
+        }
+    }
+}
+
+impl<S, In> Exchange<S, In> {
+    /// Makes the request for one backend.
+    fn prepare(
+        &mut self,
+        attempt: Unanswered,
+        original: Option<Parts>,
+        body: In,
+    ) -> Result<Request<PoolBody<In>>, BoxError> {
+        let head = self.attempts.head_for(&attempt, original)?;
+        let loan = Loan::new(body);
+        let request = Request::from_parts(head, PoolBody::of_request(&loan));
+        self.stage = Stage::Sending(attempt, loan);
+        Ok(request)
+    }
+
+    /// Reports a failed attempt. Returns the error unless another attempt may follow.
+    fn fail(&mut self, attempt: Unanswered, loan: Arc<Loan<In>>, error: BoxError) -> Result<(), BoxError> {
+        let may_repeat = self.attempts.fail(attempt, AttemptFailure::of(&*error, loan.was_seen()));
+        let Some(body) = loan.take_back().filter(|_| may_repeat) else { return Err(error) };
+        self.stage = Stage::Waiting(body, error);
+        Ok(())
+    }
+}
+
+impl<S, F, In> fmt::Debug for PoolFuture<S, F, In> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PoolFuture").field("failed", &self.exchange.attempts.failed).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,26 @@
+//! Sends the requests of tower through a pool.
+//!
+//! `client` keeps a client for each backend, and `layer` wraps one for all. Both follow `attempts`, which chooses backends and
+//! decides on repeating, with `failure` and `spare_head`. `answer` judges a response. `request_body` and `body` carry the bodies,
+//! and `http2` is a client that keeps one connection for all hosts.
+
+mod answer;
+mod attempts;
+mod body;
+mod call;
+mod client;
+mod failure;
+mod http2;
+mod layer;
+mod request_body;
+mod spare_head;
+
+pub use self::{
+    body::PoolBody,
+    client::{PoolClient, UpstreamError},
+    http2::Http2Client,
+    layer::{PoolFuture, PoolLayer, PoolService},
+    request_body::RequestBody,
+};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;

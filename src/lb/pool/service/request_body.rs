@@ -1,0 +1,193 @@
+//! The body of a request to a backend. It streams, and keeps its beginning so that another attempt can send it again.
+
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
+use std::{fmt, pin::Pin};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
+use tokio::time::Instant;
+
+use super::BoxError;
+use crate::util::{clock, sync::lock};
+
+/// The most bytes that are kept of one request. Pingora's buffer for retries has the same size.
+const KEPT_MAX: usize = 64 * 1024;
+/// The most frames that are kept, since tiny ones cost more than their bytes.
+const FRAMES_MAX: usize = 256;
+
+/// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the feature `tower`.
+pub struct RequestBody {
+    /// `None` if the body is empty.
+    recording: Option<Arc<Mutex<Recording>>>,
+    attempt: usize,
+    /// The kept frames that this attempt has had.
+    replayed: usize,
+}
+
+/// A request's body across its attempts.
+pub(super) struct Upload(Option<Arc<Mutex<Recording>>>);
+
+struct Recording {
+    rest: UnsyncBoxBody<Bytes, BoxError>,
+    /// The frames that were read; `None` once they were too many.
+    kept: Option<Vec<Frame<Bytes>>>,
+    source: SourceState,
+    /// Only the latest attempt may read.
+    attempt: usize,
+    /// The attempt that waits for the source, and must learn if it is replaced.
+    waiting: Option<Waker>,
+    was_seen: bool,
+    last_read: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourceState {
+    Open,
+    Ended,
+    Failed,
+}
+
+impl Upload {
+    pub(super) fn new(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Self {
+        if body.is_end_stream() {
+            return Self(None);
+        }
+        Self(Some(Arc::new(Mutex::new(Recording {
+            rest: body.map_err(Into::into).boxed_unsync(),
+            kept: Some(Vec::new()),
+            source: SourceState::Open,
+            attempt: 0,
+            waiting: None,
+            was_seen: false,
+            last_read: None,
+        }))))
+    }
+
+    /// The whole body for a new attempt, unless a part of it is lost.
+    pub(super) fn begin(&self) -> Option<RequestBody> {
+        let mut body = RequestBody { recording: self.0.clone(), attempt: 0, replayed: 0 };
+        let Some(recording) = &self.0 else { return Some(body) };
+        let mut recording = lock(recording);
+        if recording.kept.is_none() || recording.source == SourceState::Failed {
+            return None;
+        }
+        recording.attempt += 1;
+        recording.was_seen = false;
+        if let Some(replaced) = recording.waiting.take() {
+            replaced.wake();
+        }
+        body.attempt = recording.attempt;
+        Some(body)
+    }
+
+    /// Whether the client may have asked for the body's length or data.
+    pub(super) fn was_seen(&self) -> bool {
+        self.0.as_ref().is_none_or(|recording| lock(recording).was_seen)
+    }
+
+    /// Whether the caller's own body has failed, as when a visitor aborts an upload.
+    pub(super) fn has_failed(&self) -> bool {
+        self.0.as_ref().is_some_and(|recording| lock(recording).source == SourceState::Failed)
+    }
+
+    /// Whether the backend waits for the caller's next frame.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.0.as_ref().is_some_and(|recording| lock(recording).waiting.is_some())
+    }
+
+    pub(super) fn last_read(&self) -> Option<Instant> {
+        lock(self.0.as_ref()?).last_read
+    }
+}
+
+impl Recording {
+    fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.source == SourceState::Ended {
+            return Poll::Ready(None);
+        }
+        let polled = Pin::new(&mut self.rest).poll_frame(cx);
+        self.waiting = polled.is_pending().then(|| cx.waker().clone());
+        let frame = ready!(polled);
+        self.last_read = Some(clock::monotonic());
+        match &frame {
+            Some(Ok(frame)) => self.keep(frame),
+            Some(Err(_)) => self.source = SourceState::Failed,
+            None => self.source = SourceState::Ended,
+        }
+        Poll::Ready(frame)
+    }
+
+    fn keep(&mut self, frame: &Frame<Bytes>) {
+        let Some(kept) = &mut self.kept else { return };
+        kept.push(copy_of(frame));
+        if kept.len() > FRAMES_MAX || len_of(kept) > KEPT_MAX {
+            self.kept = None;
+        }
+    }
+
+    fn kept_from(&self, first: usize) -> &[Frame<Bytes>] {
+        self.kept.as_ref().and_then(|kept| kept.get(first..)).unwrap_or_default()
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let this = self.get_mut();
+        let Some(recording) = &this.recording else { return Poll::Ready(None) };
+        let mut recording = lock(recording);
+        if recording.attempt != this.attempt {
+            return Poll::Ready(Some(Err("the request has gone to another backend".into())));
+        }
+        recording.was_seen = true;
+        let frame = match recording.kept_from(this.replayed).first() {
+            Some(kept) => Some(Ok(copy_of(kept))),
+            None => ready!(recording.poll_source(cx)),
+        };
+        this.replayed = this.replayed.saturating_add(1);
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let Some(recording) = &self.recording else { return true };
+        let recording = lock(recording);
+        let has_ended = recording.source == SourceState::Ended || recording.rest.is_end_stream();
+        has_ended && recording.attempt == self.attempt && recording.kept_from(self.replayed).is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let Some(recording) = &self.recording else { return SizeHint::with_exact(0) };
+        let mut recording = lock(recording);
+        recording.was_seen = true;
+        let kept = len_of(recording.kept_from(self.replayed)) as u64;
+        recording
+            .rest
+            .size_hint()
+            .exact()
+            .map_or_else(SizeHint::new, |rest| SizeHint::with_exact(kept + rest))
+    }
+}
+
+impl fmt::Debug for RequestBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RequestBody").field("attempt", &self.attempt).finish_non_exhaustive()
+    }
+}
+
+fn copy_of(frame: &Frame<Bytes>) -> Frame<Bytes> {
+    match frame.trailers_ref() {
+        Some(trailers) => Frame::trailers(trailers.clone()),
+        None => Frame::data(frame.data_ref().cloned().unwrap_or_default()),
+    }
+}
+
+fn len_of(frames: &[Frame<Bytes>]) -> usize {
+    frames.iter().filter_map(Frame::data_ref).map(Bytes::len).sum()
+}

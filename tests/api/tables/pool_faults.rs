@@ -1,0 +1,150 @@
+//! Tests a pool's choice when backends fail: errors in a row, a peer's circuit, the floor and checks.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
+
+use futures_util::FutureExt as _;
+use phalanx::lb::{FleetRules, Health, HealthStatus, Pool};
+use tokio::{net::TcpStream, time::sleep};
+
+use super::pool::{alone, assert_near, hold, set, shares, used};
+use super::{fleets, list, order, secs};
+use crate::support::{ports::reserved_port, wait::until};
+
+/// Sends a request every 10 ms, which fails at the backends in `failing`. Returns how many have failed.
+async fn traffic(pool: &Pool, requests: usize, failing: &[u16]) -> usize {
+    let mut failed = 0;
+    for _ in 0..requests {
+        let picked = pool.pick().unwrap();
+        if failing.contains(&picked.address().port()) {
+            picked.erred();
+            failed += 1;
+        } else {
+            picked.succeeded();
+        }
+        sleep(secs(1) / 100).await;
+    }
+    failed
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backend_that_keeps_failing_gets_only_trials_and_a_success_returns_it() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 3);
+    let pool = fleet.pool("web");
+    let failed = traffic(&pool, 3_000, &[3]).await;
+    assert!((7..20).contains(&failed), "{failed}");
+    sleep(secs(15)).await;
+    traffic(&pool, 30, &[]).await;
+    assert_near(&shares(|| pool.pick().unwrap()), &[(1, 33), (2, 33), (3, 33)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_at_all_backends_leave_all_in_use_and_all_return_soon() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 4);
+    let pool = fleet.pool("web");
+    traffic(&pool, 6_000, &[1, 2, 3, 4]).await;
+    assert!(used(&pool) == [1, 2, 3, 4] && pool.has_working() && fleet.circuits().all().is_empty());
+    traffic(&pool, 300, &[]).await;
+    assert_near(&shares(|| pool.pick().unwrap()), &[(1, 25), (2, 25), (3, 25), (4, 25)]);
+}
+
+#[test]
+fn a_canary_gets_at_most_three_times_its_share_however_fast_it_answers() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    set(&fleet, 1, |entry| entry.weight = Some(99));
+    set(&fleet, 2, |_| {});
+    let pool = fleet.pool("web");
+    for users in [1, 4, 500] {
+        let _open: Vec<_> = (0..users).map(|_| hold(&pool, "web-1")).collect();
+        assert!((1..=3).contains(&shares(|| pool.pick().unwrap())[&2]), "{users}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peers_circuit_counts_until_an_own_check_or_trial_reaches_the_backend() {
+    let (nodes, fleets) = fleets(3).await;
+    list(&fleets[0], 4);
+    let pools: Vec<_> = fleets.iter().map(|fleet| fleet.pool("web")).collect();
+    fleets[2].health().report("web-2", Health::healthy()).unwrap();
+    (0..4).for_each(|_| hold(&pools[0], "web-2").unreachable());
+    nodes.until("the peer spares it", |_| used(&pools[1]) == [1, 3, 4]).await;
+    traffic(&pools[1], 200, &[]).await;
+    for pool in &pools[1..] {
+        assert_near(&shares(|| pool.pick().unwrap()), &[(1, 25), (2, 25), (3, 25), (4, 25)]);
+    }
+    assert_eq!(used(&pools[0]), [1, 3, 4]);
+}
+
+#[test]
+fn what_the_floor_spares_is_preferred_neither_for_its_zone_nor_for_its_load() {
+    let (_cluster, fleet) = alone(FleetRules::default(), Some("fra"));
+    let pool = fleet.pool("web").prefer_zone();
+    set(&fleet, 4, |_| {});
+    for number in 1..=3 {
+        set(&fleet, number, |entry| entry.zone = Some("fra".into()));
+        fleet.health().report(format!("web-{number}"), Health::unhealthy("503")).unwrap();
+    }
+    let _busy = hold(&pool, "web-4");
+    assert_near(&shares(|| pool.pick().unwrap()), &[(1, 25), (2, 25), (3, 25), (4, 25)]);
+    assert!(pool.has_working());
+    fleet.health().report("web-4", Health::unhealthy("503")).unwrap();
+    assert!(!pool.has_working());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_pool_follows_its_own_check_at_every_node() {
+    let (_nodes, fleets) = fleets(3).await;
+    for number in 1..=2 {
+        set(&fleets[0], number, |entry| entry.set_pools(["primary", "replica"]));
+    }
+    let primary = Arc::new(AtomicU16::new(1));
+    for (fleet, name) in fleets.iter().flat_map(|fleet| [(fleet, "primary"), (fleet, "replica")]) {
+        let primary = Arc::clone(&primary);
+        tokio::spawn(fleet.pool(name).check_every(secs(1), move |address: SocketAddr| {
+            let has_role = (address.port() == primary.load(SeqCst)) == (name == "primary");
+            std::future::ready(has_role.then_some(()).ok_or("wrong role"))
+        }));
+    }
+    for (writes, reads) in [(1, 2), (2, 1)] {
+        primary.store(writes, SeqCst);
+        sleep(secs(6)).await;
+        for fleet in &fleets {
+            assert_eq!([used(&fleet.pool("primary")), used(&fleet.pool("replica"))], [[writes], [reads]]);
+            assert_eq!(fleet.health().status("web-1").status, HealthStatus::Healthy);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_refused_check_keeps_a_backend_out_below_the_floor_even_if_its_error_is_only_text() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listening = listener.local_addr().unwrap();
+    for (number, address) in [(1, listening), (2, reserved_port()), (3, reserved_port())] {
+        set(&fleet, number, |entry| entry.address = Some(address.to_string()));
+    }
+    let pool = fleet.pool("web");
+    let check = |address| TcpStream::connect(address).map(|_| Err::<(), _>("not 200"));
+    tokio::spawn(pool.check_every(secs(30), check));
+    until("only the one that listens is used", || !pool.has_working() && used(&pool) == [listening.port()])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_order_ends_the_wait_for_a_drain() {
+    let (_nodes, fleets) = fleets(1).await;
+    let (fleet, pool) = (&fleets[0], fleets[0].pool("web"));
+    list(fleet, 4);
+    let long = [hold(&pool, "web-1"), hold(&pool, "web-2")];
+    set(fleet, 1, |entry| entry.weight = Some(2));
+    fleet.health().report("web-2", Health::unhealthy("503")).unwrap();
+    assert!(long.iter().all(|picked| picked.draining().now_or_never().is_none()));
+    fleet.drains().start("web-1", order()).unwrap();
+    fleet.backends().remove("web-2").unwrap();
+    assert!(long.iter().all(|picked| picked.draining().now_or_never().is_some()));
+    fleet.drains().cancel("web-1").unwrap();
+    assert!(hold(&pool, "web-1").draining().now_or_never().is_none());
+}
