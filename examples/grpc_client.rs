@@ -1,17 +1,17 @@
 //! A gRPC client on tonic that balances its calls over the pool `grpc`. It reads `cluster.toml`.
 //!
 //! It calls the standard health service for each line of its input, and prints the outcome. The line `watch` opens a stream,
-//! and a drain waits until that has ended. Any generated client works the same way, without tonic's `Channel`.
+//! and a drain waits until that has ended. Any generated client works the same way.
 
 use std::time::Duration;
 
-use hyper::Uri;
-use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
-use phalanx::{Cluster, Config, lb::Fleet};
+use hyper::Request;
+use phalanx::lb::{Fleet, RequestBody};
+use phalanx::{Cluster, Config};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
+use tonic::{Status, body::Body, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
-use tower::{BoxError, ServiceBuilder};
+use tower::{BoxError, ServiceBuilder, ServiceExt};
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
@@ -20,11 +20,19 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     cluster.start().await?;
     pool.wait_ready(Duration::from_secs(30)).await?;
 
-    let mut connector = HttpConnector::new();
-    connector.set_connect_timeout(Some(Duration::from_secs(1)));
-    let http2 = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
-    let service = ServiceBuilder::new().timeout(Duration::from_secs(30)).layer(pool.layer()).service(http2);
-    let client = HealthClient::with_origin(service, Uri::from_static("http://grpc"));
+    let channels = pool.client(|backend| {
+        let endpoint =
+            Endpoint::from_shared(format!("http://{}", backend.address())).expect("an address is a URI");
+        // Without pings, a stream to a lost host would never end. The server must allow them this often.
+        let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(10));
+        let channel = endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy();
+        channel.map_request(|request: Request<RequestBody>| request.map(Body::new))
+    });
+    let channels = channels.answer_within(Duration::from_secs(10));
+    // Callers repeat a call after `Unavailable`. tonic would report the pool's errors as `Unknown`.
+    let unavailable = |error: BoxError| Status::unavailable(error.to_string());
+    let channels = ServiceBuilder::new().boxed_clone().map_err(unavailable).service(channels);
+    let client = HealthClient::new(channels);
 
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await? {
@@ -36,12 +44,12 @@ pub(crate) async fn main() -> Result<(), BoxError> {
             } else {
                 client.check(HealthCheckRequest::default()).await?;
             }
-            Ok::<_, BoxError>(line)
+            Ok::<_, Status>(line)
         };
         tokio::spawn(async move {
             match call.await {
                 Ok(line) => println!("answered {line}"),
-                Err(error) => println!("failed: {error}"),
+                Err(status) => println!("failed with {:?}: {}", status.code(), status.message()),
             }
         });
     }

@@ -1,42 +1,250 @@
-//! A proxy on hyper for the pool `web`. It reads `cluster.toml`, and listens at `LISTEN` or else at 127.0.0.1:8080.
+//! A complete proxy on hyper for the pool `web`, with the pool `backup` for when all of that is drained or down. It reads
+//! `cluster.toml`, and takes the commands of `phalanx` at `proxy.sock`.
 //!
-//! It speaks HTTP/1.1. A proxy for the open internet must also remove hop-by-hop headers and limit its clients' time.
+//! | variable | meaning | default |
+//! |---|---|---|
+//! | `LISTEN` | the address for visitors, who speak HTTP/1.1 | 127.0.0.1:8080 |
+//! | `METRICS` | the address for Prometheus | none |
+//! | `ANSWER_SECONDS` | a backend's time for the head of its response | 60 |
+//! | `HTTP2` | if set, the backends speak HTTP/2, and so get no `WebSocket` | |
 
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
+use std::{env, pin::pin, sync::Arc, time::Duration};
 
-use hyper::{Response, server::conn::http1};
+use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper::{body::Incoming, http::uri::Authority, server::conn::http1, upgrade::OnUpgrade};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use phalanx::lb::{Fleet, NoBackend};
-use phalanx::{Cluster, Config};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use phalanx::lb::{Fleet, Http2Client, Picked, Pool, PoolBody, UpstreamError};
+use phalanx::lb::{LimitLayer, LimitRules, Limits, client_key};
+use phalanx::{Cluster, Config, control::Control};
 use tokio::net::{TcpListener, TcpStream};
-use tower::{BoxError, ServiceBuilder};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tower::{BoxError, ServiceBuilder, ServiceExt, util::BoxCloneSyncService};
+
+/// A visitor's time for the head of a request, which also ends an idle connection.
+const HEAD_MAX: Duration = Duration::from_secs(30);
+/// The life of a visitor's connection. It bounds a response or a `WebSocket` that has stalled.
+const CONNECTION_MAX: Duration = Duration::from_secs(3_600);
+/// The time that open requests get when their connection is to end.
+const GRACE: Duration = Duration::from_secs(30);
+
+/// The headers that concern only one connection (RFC 9110, 7.6.1).
+const HOP_BY_HOP: [&str; 7] = [
+    "connection",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+];
+
+type Answer = Response<PoolBody<Incoming>>;
+type Upstreams = BoxCloneSyncService<Request<Incoming>, Answer, BoxError>;
+
+struct Proxy {
+    /// The pools in the order of preference.
+    pools: [(Pool, Upstreams); 2],
+    limit: LimitLayer,
+    /// Turns true at SIGTERM. Each connection has a receiver, so that the process can wait for them.
+    is_stopping: watch::Sender<bool>,
+}
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
+    if let Ok(address) = env::var("METRICS") {
+        let recorder = PrometheusBuilder::new().install_recorder()?;
+        tokio::spawn(serve_metrics(TcpListener::bind(address).await?, recorder));
+    }
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
-    let pool = Fleet::attach(&cluster)?.pool("web");
+    let fleet = Fleet::attach(&cluster)?;
+    let rules = LimitRules::attach(&cluster)?;
+    let limit = LimitLayer::by_rules(Limits::attach(&cluster)?, rules.clone(), |head| {
+        Some(format!("edge/remote_address={}", client_key(*head.extensions.get::<IpAddr>()?)))
+    });
     cluster.start().await?;
+    let _control =
+        Control::new(&cluster).with_fleet(&fleet).with_limit_rules(&rules).serve("proxy.sock").await?;
+    let pools = [open_pool(&fleet, "web").await?, open_pool(&fleet, "backup").await?];
+    let proxy = Arc::new(Proxy { pools, limit, is_stopping: watch::Sender::new(false) });
+
+    let mut terminate = signal(SignalKind::terminate())?;
+    let listener = TcpListener::bind(env::var("LISTEN").unwrap_or("127.0.0.1:8080".into())).await?;
+    loop {
+        let (stream, visitor) = tokio::select! {
+            accepted = accept(&listener) => accepted,
+            _ = terminate.recv() => break,
+        };
+        tokio::spawn(Arc::clone(&proxy).serve(stream, visitor.ip(), proxy.is_stopping.subscribe()));
+    }
+    drop(listener);
+    proxy.is_stopping.send_replace(true);
+    proxy.is_stopping.closed().await;
+    Ok(cluster.stop().await?) // only now, since a drain does not wait for a node that has left
+}
+
+async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxError> {
+    let pool = fleet.pool(name);
     tokio::spawn(pool.check_every(Duration::from_secs(2), TcpStream::connect));
     pool.wait_ready(Duration::from_secs(30)).await?;
 
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(Duration::from_secs(1)));
-    let client = Client::builder(TokioExecutor::new()).build(connector);
-    let proxy = ServiceBuilder::new().map_result(or_bad_gateway).layer(pool.layer()).service(client);
+    connector.set_keepalive(Some(Duration::from_secs(30)));
+    connector.set_nodelay(true);
+    let limit = Duration::from_secs(env::var("ANSWER_SECONDS").map_or(Ok(60), |text| text.parse())?);
+    let upstreams = if env::var_os("HTTP2").is_some() {
+        Upstreams::new(pool.client(move |_| Http2Client::new(connector.clone())).answer_within(limit))
+    } else {
+        let mut http1 = Client::builder(TokioExecutor::new());
+        // Shorter than a backend's own limit, or a POST could meet a connection that is closing. It needs the timer.
+        http1.pool_timer(TokioTimer::new()).pool_idle_timeout(Duration::from_secs(4));
+        Upstreams::new(pool.client(move |_| http1.build(connector.clone())).answer_within(limit))
+    };
+    Ok((pool, upstreams))
+}
 
-    let listener = TcpListener::bind(std::env::var("LISTEN").unwrap_or("127.0.0.1:8080".into())).await?;
+/// Accepts the next connection. An error, such as a lack of file descriptors, must not end the proxy.
+async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
-        let (stream, _) = listener.accept().await?;
-        let service = TowerToHyperService::new(proxy.clone());
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) => eprintln!("cannot accept a connection: {error}"),
+        }
+        sleep(Duration::from_millis(100)).await;
     }
 }
 
-fn or_bad_gateway<B: Default>(answer: Result<Response<B>, BoxError>) -> Result<Response<B>, BoxError> {
-    answer.or_else(|error| {
-        let status = if error.is::<NoBackend>() { 503 } else { 502 };
-        Ok(Response::builder().status(status).body(B::default())?)
-    })
+impl Proxy {
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        visitor: IpAddr,
+        mut is_stopping: watch::Receiver<bool>,
+    ) {
+        let _ = stream.set_nodelay(true); // the visitor may be gone already
+        let service = ServiceBuilder::new()
+            .map_request(move |mut request: Request<Incoming>| {
+                request.extensions_mut().insert(visitor);
+                request
+            })
+            .layer(self.limit.clone())
+            .service_fn(move |request| Arc::clone(&self).forward(request, visitor));
+        let mut server = http1::Builder::new();
+        server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+        let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+        let mut connection = pin!(connection.with_upgrades());
+        tokio::select! {
+            _ = connection.as_mut() => return,
+            () = end_of_life(&mut is_stopping) => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        let _ = timeout(GRACE, connection).await;
+    }
+
+    async fn forward(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        visitor: IpAddr,
+    ) -> hyper::http::Result<Answer> {
+        if request.method() == Method::CONNECT {
+            return Response::builder().status(StatusCode::METHOD_NOT_ALLOWED).body(PoolBody::default());
+        }
+        if !has_valid_host(&request) {
+            return Response::builder().status(StatusCode::BAD_REQUEST).body(PoolBody::default());
+        }
+        // Any other upgrade, such as to h2c, would let a visitor send requests past this proxy.
+        let upgrade =
+            request.headers().get(UPGRADE).filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+        let of_visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
+        remove_hop_by_hop(request.headers_mut());
+        if of_visitor.is_some() {
+            add_upgrade(request.headers_mut());
+        }
+        request.headers_mut().insert("x-forwarded-for", visitor.to_string().parse()?);
+
+        let (_, upstreams) = self.pools.iter().find(|(pool, _)| pool.has_working()).unwrap_or(&self.pools[0]);
+        let mut response = match upstreams.clone().oneshot(request).await {
+            Ok(response) => response,
+            Err(error) => {
+                eprintln!("{error}");
+                return Response::builder().status(status_of(&error)).body(PoolBody::default());
+            }
+        };
+        remove_hop_by_hop(response.headers_mut());
+        *response.version_mut() = hyper::Version::HTTP_11;
+        if let Some((of_visitor, picked)) = of_visitor.zip(response.extensions_mut().remove::<Arc<Picked>>())
+        {
+            add_upgrade(response.headers_mut());
+            let of_backend = hyper::upgrade::on(&mut response);
+            tokio::spawn(tunnel([of_visitor, of_backend], picked, self.is_stopping.subscribe()));
+        }
+        Ok(response)
+    }
+}
+
+/// Relays a `WebSocket`. A drain ends it, and the visitor's script connects again.
+async fn tunnel(ends: [OnUpgrade; 2], picked: Arc<Picked>, mut is_stopping: watch::Receiver<bool>) {
+    let [visitor, backend] = ends;
+    let Ok((visitor, backend)) = tokio::try_join!(visitor, backend) else { return };
+    let [mut visitor, mut backend] = [visitor, backend].map(TokioIo::new);
+    tokio::select! {
+        _ = tokio::io::copy_bidirectional(&mut visitor, &mut backend) => {}
+        () = picked.draining() => {}
+        () = end_of_life(&mut is_stopping) => {}
+    }
+}
+
+async fn end_of_life(is_stopping: &mut watch::Receiver<bool>) {
+    let _ = timeout(CONNECTION_MAX, is_stopping.wait_for(|is_stopping| *is_stopping)).await;
+}
+
+fn status_of(error: &BoxError) -> StatusCode {
+    match error.downcast_ref::<UpstreamError>() {
+        Some(error) if error.is_timeout() => StatusCode::GATEWAY_TIMEOUT,
+        Some(_) => StatusCode::BAD_GATEWAY,
+        None => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+/// Whether a request has the one `Host` that RFC 9112, 3.2 demands.
+fn has_valid_host(request: &Request<Incoming>) -> bool {
+    let mut hosts = request.headers().get_all(HOST).iter();
+    let Some(host) = hosts.next() else { return request.version() == hyper::Version::HTTP_10 };
+    hosts.next().is_none() && Authority::try_from(host.as_bytes()).is_ok()
+}
+
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let lists = headers.get_all(CONNECTION).iter().filter_map(|list| list.to_str().ok());
+    let named: Vec<_> =
+        lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_lowercase()).collect();
+    for name in named.iter().map(String::as_str).filter(|name| *name != "host").chain(HOP_BY_HOP) {
+        headers.remove(name);
+    }
+}
+
+fn add_upgrade(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+async fn serve_metrics(listener: TcpListener, recorder: PrometheusHandle) {
+    loop {
+        recorder.run_upkeep(); // or samples would pile up while nobody scrapes
+        let Ok((stream, _)) = timeout(Duration::from_secs(5), accept(&listener)).await else { continue };
+        let recorder = recorder.clone();
+        let page = hyper::service::service_fn(move |_| {
+            let head = Response::builder().header("content-type", "text/plain; version=0.0.4");
+            std::future::ready(head.body(recorder.render()))
+        });
+        tokio::spawn(
+            http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), page),
+        );
+    }
 }

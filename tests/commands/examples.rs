@@ -105,6 +105,15 @@ async fn the_grpc_client_fails_no_call_through_a_drain_a_removal_and_a_refusing_
     until("the stream has ended", || stage.desk.read("calls").contains("answered watch")).await;
     let calls = stage.desk.read("calls");
     assert_eq!(calls.lines().filter(|line| line.contains("failed")).collect::<Vec<_>>(), [""; 0]);
+
+    for name in ["web-1", "web-2", "web-3"] {
+        stage.desk.run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
+    }
+    until("a call fails as callers expect", || {
+        writeln!(input, "check").unwrap();
+        stage.desk.read("calls").contains("failed with Unavailable: backend web-4 at")
+    })
+    .await;
 }
 
 async fn download(front: SocketAddr) -> String {

@@ -11,6 +11,7 @@ mod balancers;
 mod checks;
 mod lost_nodes;
 mod netns;
+mod pool;
 mod releases;
 mod skipping;
 mod sources;

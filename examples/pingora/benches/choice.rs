@@ -1,15 +1,20 @@
 //! Times a pool's `pick` with its drop beside Pingora's `select` and tower's `Balance`, with half of the backends drained.
+//! Then compares `pick_by` with Pingora's ketama, in its time and in how evenly it spreads keys.
 //!
 //! The rounds of the three take turns, and the median counts. `cargo bench --manifest-path examples/pingora/Cargo.toml`
 
+use std::cell::Cell;
+use std::collections::HashMap;
 use std::convert::Infallible;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Barrier, Mutex};
 use std::task::{Context, Waker};
 use std::{future::ready, hint::black_box, pin::pin, thread, time::Instant};
 
 use phalanx::lb::{Backend, Drain, Fleet, Pool};
 use phalanx::{Cluster, Config, NodeId, certs::Authority};
-use pingora::lb::{LoadBalancer, selection::RoundRobin};
+use pingora::lb::LoadBalancer;
+use pingora::lb::selection::{Consistent, RoundRobin};
 use tower::balance::p2c::Balance;
 use tower::discover::ServiceList;
 use tower::load::{CompleteOnResponse, PendingRequestsDiscover};
@@ -28,7 +33,7 @@ async fn main() -> Outcome {
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
     for size in [3, 100, 10_000] {
-        let (_cluster, pool) = pool(size).await?;
+        let (_cluster, pool) = pool(size, is_drained).await?;
         let pingora = pingora(size)?;
         // Threads share one balancer, as they share one pool. tower's own way, a `Buffer`, costs more than a lock.
         let tower = Mutex::new(tower(size));
@@ -44,7 +49,44 @@ async fn main() -> Outcome {
             drop(held);
         }
     }
+    println!("\n| backends | threads | `pick_by` | ÷ ketama | spread | ketama's spread |");
+    for size in [3, 100, 10_000] {
+        by_key(size).await?;
+    }
     Ok(())
+}
+
+/// No backend is drained here, which is ketama's best case.
+async fn by_key(size: u16) -> Outcome {
+    let (_cluster, pool) = pool(size, |_| false).await?;
+    let ketama = LoadBalancer::<Consistent>::try_from_iter((0..size).map(address))?;
+    let ours = spread(size, |key| Some(pool.pick_by(key).ok()?.address().port()));
+    let theirs = spread(size, |key| Some(ketama.select(key, 256)?.addr.as_inet()?.port()));
+    let choices: [Choice<'_>; 2] = [&|| black_box(pool.pick_by(next_key())).is_ok(), &|| {
+        black_box(ketama.select(&next_key(), 256)).is_some()
+    }];
+    for threads in [1, 2] {
+        println!("| {size} | {threads} | {} | {ours:.1} % | {theirs:.1} % |", compare(&choices, threads));
+    }
+    Ok(())
+}
+
+/// Keys that no earlier round has brought into the cache.
+fn next_key() -> [u8; 16] {
+    thread_local!(static LAST: Cell<u128> = Cell::new(RandomState::new().hash_one(0).into()));
+    LAST.replace(LAST.get() + 1).to_le_bytes()
+}
+
+/// The standard deviation of the backends' numbers of keys, in percent of their mean.
+fn spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
+    const KEYS: u32 = 10_000_000;
+    let mut counts = HashMap::<_, f64>::new();
+    for user in 0..KEYS {
+        *counts.entry(port_of(format!("user-{user}").as_bytes())).or_default() += 1.0;
+    }
+    let mean = f64::from(KEYS) / f64::from(size);
+    let squares: f64 = counts.values().map(|count| (count - mean).powi(2)).sum();
+    (squares / f64::from(size)).sqrt() / mean * 100.0
 }
 
 fn address(number: u16) -> String {
@@ -55,7 +97,7 @@ const fn is_drained(number: u16) -> bool {
     number % 2 == 1
 }
 
-async fn pool(size: u16) -> Outcome<(Cluster, Pool)> {
+async fn pool(size: u16, is_drained: fn(u16) -> bool) -> Outcome<(Cluster, Pool)> {
     let mut config = Config::default();
     config.enabled = true;
     config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -104,18 +146,19 @@ fn call(balance: &Mutex<impl Service<()>>) -> bool {
 }
 
 /// The time of the first choice, and its ratios to the others, as cells of a table.
-fn compare(choices: &[Choice<'_>; 3], threads: usize) -> String {
-    let mut times = [const { Vec::new() }; 3];
+fn compare(choices: &[Choice<'_>], threads: usize) -> String {
+    let mut times = vec![Vec::new(); choices.len()];
     for _ in 0..ROUNDS {
         for (choice, times) in choices.iter().zip(&mut times) {
             times.push(time(*choice, threads));
         }
     }
-    let [pick, pingora, tower] = times.map(|mut times| {
+    for times in &mut times {
         times.sort_by(f64::total_cmp);
-        times[ROUNDS / 2]
-    });
-    format!("{pick:.0} ns | {:.2} | {:.2}", pick / pingora, pick / tower)
+    }
+    let ours = times[0][ROUNDS / 2];
+    let ratios: Vec<_> = times[1..].iter().map(|times| format!("{:.2}", ours / times[ROUNDS / 2])).collect();
+    format!("{ours:.0} ns | {}", ratios.join(" | "))
 }
 
 /// The nanoseconds of one choice, on the slowest of the threads.

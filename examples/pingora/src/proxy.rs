@@ -24,6 +24,8 @@ struct Proxy {
 struct Ctx {
     at: Option<Picked>,
     tried: Vec<String>,
+    /// A backend may have processed the request already.
+    may_have_arrived: bool,
 }
 
 impl Ctx {
@@ -70,6 +72,10 @@ impl ProxyHttp for Proxy {
         let picked = ctx.at.insert(picked.or_err(HTTPStatus(503), "no backend is ready")?);
         let mut peer = HttpPeer::new(picked.address(), false, String::new());
         peer.options.connection_timeout = Some(Duration::from_secs(1));
+        // Without these, a backend that hangs would never fail a request, and so never be set aside.
+        peer.options.read_timeout = Some(Duration::from_secs(60));
+        peer.options.write_timeout = Some(Duration::from_secs(60));
+        peer.options.idle_timeout = Some(Duration::from_secs(4)); // shorter than a backend's own
         Ok(Box::new(peer))
     }
 
@@ -89,26 +95,35 @@ impl ProxyHttp for Proxy {
         _: bool,
     ) -> BError {
         let has_begun = s.response_written().is_some() || s.retry_buffer_truncated();
+        let is_upstream = error.esource == ErrorSource::Upstream;
+        // Only once, so that a request that kills its backend does not go on to all.
         let is_safe =
-            !has_begun && error.esource == ErrorSource::Upstream && s.req_header().method.is_idempotent();
-        let may_retry = ctx.give_up(Picked::erred);
+            !has_begun && is_upstream && s.req_header().method.is_idempotent() && !ctx.may_have_arrived;
+        ctx.may_have_arrived = true;
+        // A visitor who gives up before the answer counts against the backend, and one who aborts a download does not.
+        let may_retry = ctx.give_up(if is_upstream || !has_begun { Picked::erred } else { |_| {} });
         error.set_retry(is_safe && may_retry);
         error
     }
 
     async fn response_filter(&self, s: &mut Session, head: &mut ResponseHeader, ctx: &mut Ctx) -> Result<()> {
         let Some(picked) = &ctx.at else { return Ok(()) };
-        if head.status.is_server_error() {
-            picked.erred();
-        } else {
-            picked.succeeded();
-        }
         let fits_cookie = picked.name().bytes().all(|byte| byte.is_ascii_graphic() && byte != b';');
         if fits_cookie && home(s) != Some(picked.name()) {
             let cookie = format!("backend={}; Path=/; Secure; HttpOnly; SameSite=Lax", picked.name());
             head.append_header("Set-Cookie", cookie)?;
         }
         Ok(())
+    }
+
+    /// Judges a request at its end, since a backend can also fail within the body.
+    async fn logging(&self, s: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
+        let Some((picked, head)) = ctx.at.as_ref().zip(s.response_written()) else { return };
+        if head.status.is_server_error() {
+            picked.erred();
+        } else if error.is_none() {
+            picked.succeeded();
+        }
     }
 }
 

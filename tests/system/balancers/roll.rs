@@ -2,9 +2,6 @@
 //!
 //! Files hold the roll's commands, so that a test decides when each step ends.
 
-#[path = "../../../examples/hyper_proxy.rs"]
-mod hyper_proxy;
-
 use std::{
     fs,
     net::{SocketAddr, TcpStream},
@@ -34,14 +31,6 @@ const FRONTS: [&str; 3] = ["haproxy", "nginx", "hyper"];
 const RUN: &str = r#"touch "$BACKEND.down"; while [ -e "$BACKEND.hold" ]; do sleep 0.05; done"#;
 const READY: &str = r#"test ! -e "$BACKEND.down""#;
 const ROLL: [&str; 8] = ["--pool", "web", "--run", RUN, "--ready", READY, "--steady", "0"];
-
-#[test]
-#[ignore = "the process of the proxy, which the tests below start"]
-fn run_hyper_proxy() {
-    if std::env::var_os("LISTEN").is_some() {
-        hyper_proxy::main().unwrap();
-    }
-}
 
 struct Fleet {
     load: Vec<Load>,
@@ -139,7 +128,7 @@ impl Fleet {
 async fn start_proxy(desk: &Desk, seeds: &str, front: SocketAddr) -> Process {
     desk.configure("hyper", &format!("bind-port = 0\n{seeds}"), "");
     desk.write("cluster.toml", desk.read("hyper.toml"));
-    let mut command = alone("balancers::roll::run_hyper_proxy");
+    let mut command = alone("pool::run_hyper_proxy");
     command.current_dir(desk.dir.path()).env("LISTEN", front.to_string()).stdout(Stdio::null());
     let proxy = desk.logged("hyper", &mut command);
     until("the proxy listens", || TcpStream::connect(front).is_ok()).await;
