@@ -325,7 +325,10 @@ impl Store {
             bytes += held.size().max(dirty.size);
             let record = to_wire(held, &mut room, now);
             records.push(match fleeting {
-                Some(value) => WireRecord { deleted: false, ttl_ms: Some(0), value, ..record },
+                // A stored signature may be that of the tombstone, with which the value would count as forged.
+                Some(value) => {
+                    WireRecord { deleted: false, ttl_ms: Some(0), value, proof: Bytes::new(), ..record }
+                }
                 None => record,
             });
             carried.union(&dirty.carried);
