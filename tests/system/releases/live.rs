@@ -224,7 +224,7 @@ async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
     run(&desk, &old, r#"set backend web-1 {"address":"10.0.0.1:80","weight":50} --json"#, 0);
     run(&desk, &old, r#"set drain web-1 {"proxy_name":"web","who":"alice","why":"update"} --json"#, 0);
     let obeys = |agent: &Agent| {
-        let backend = desk.json(agent, &["backends"])["backends"][0].take();
+        let backend = desk.json(agent, &["backends"])["backends"][0].clone();
         backend["entry"]["weight"] == 50 && backend["why"].as_str().is_some_and(|why| why.contains("update"))
     };
     let mut peer = start(&desk, &new, "lb-2", None).await;
@@ -290,7 +290,7 @@ async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
         desk.ok(&sides[0], &["join", &sides[1].address]);
         for agent in &sides {
             until(&format!("{} has all orders of {by_old:?}", agent.name), || {
-                let entry = desk.json(agent, &["backends"])["backends"][0]["entry"].take();
+                let entry = desk.json(agent, &["backends"])["backends"][0]["entry"].clone();
                 entry["disabled"].is_string() && entry["weight"] == 7 && entry["address"] == "10.0.0.2:80"
             })
             .await;
