@@ -232,8 +232,10 @@ mod tests {
     fn a_reader_of_any_speed_ends_with_the_records_and_accounts_for_every_change() {
         proptest!(|(steps in proptest::collection::vec((0..5_u8, 0..6_u32), 1..200))| {
             let mut queue = ChangeQueue::new(ChangeReader::Program, 3);
-            let (mut store, mut copy) = (Records::new(), Records::new());
-            let (mut pushed, mut accounted) = (0, 0);
+            let mut store = Records::new();
+            let mut copy = Records::new();
+            let mut pushed = 0;
+            let mut accounted = 0;
             for (action, key) in steps {
                 let new = record(key, pushed);
                 let change = match action {

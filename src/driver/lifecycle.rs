@@ -38,7 +38,7 @@ impl Stage {
 
     fn readable(&self) -> Option<&Arc<Running>> {
         let is_readable = self.status == Status::Running || self.hand_over != HandOver::None;
-        self.run.as_ref().filter(|_| is_readable)
+        if is_readable { self.run.as_ref() } else { None }
     }
 }
 

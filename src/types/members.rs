@@ -195,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_member_that_is_not_eligible_owns_nothing_and_moves_nothing() {
-        let (all, others) = (members(4), members(3));
+        let all = members(4);
+        let others = members(3);
         for key in 0..=u8::MAX {
             assert_eq!(
                 all.owner_where([key], |member| member.node_id.as_str() != "lb-4"),

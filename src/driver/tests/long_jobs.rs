@@ -74,7 +74,8 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
     let save = |core: &mut Protocol, now| core.snapshot_slice(&"routes".into(), &mut Written::default(), now);
     let Some(Slice::Last(packet)) = writer.driver().command(save) else { panic!("the records fit a slice") };
     let node = signing(world.config("n2", 2, &[])).await;
-    let (run, from) = (node.driver().run().unwrap(), id("n1"));
+    let run = node.driver().run().unwrap();
+    let from = id("n1");
     let mut verifying = pin!(verify_unlocked(&run, &from, &packet));
     let mut turns = 0;
     poll_fn(|cx| {

@@ -17,7 +17,8 @@ use crate::{Options, StateChange, StateType, Value};
 async fn maps_and_members_are_read_while_the_core_is_locked() {
     let nodes = TestCluster::start(1).await.unwrap();
     let node = &nodes[0];
-    let (routes, online) = (node.map("routes").unwrap(), node.node_map("online").unwrap());
+    let routes = node.map("routes").unwrap();
+    let online = node.node_map("online").unwrap();
     routes.insert("/", &1).unwrap();
     online.insert("alice", &()).unwrap();
     let (sender, answers) = mpsc::channel();

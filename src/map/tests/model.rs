@@ -88,7 +88,8 @@ struct Program {
 
 impl Program {
     fn open(node: &Cluster) -> Self {
-        let (prices, online) = (node.map("prices").unwrap(), node.node_map("online").unwrap());
+        let prices = node.map("prices").unwrap();
+        let online = node.node_map("online").unwrap();
         Self {
             prices_copy: Folded::new(prices.changes()),
             online_copy: Folded::new(online.changes()),

@@ -22,7 +22,8 @@ fn fill(core: &mut Protocol, count: u64, options: Options, ms: u64) {
 
 #[test]
 fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     fill(&mut a, 2_000, Options::default(), 0);
     let Slice::Some(slice) = a.snapshot_slice(&routes(), &mut Written::default(), at(0)) else {
         panic!("one slice has all records");
@@ -59,7 +60,8 @@ fn a_flush_ends_after_about_a_thousand_records() {
 
 #[test]
 fn a_bulk_batch_is_signed_in_steps_and_sent_whole() {
-    let (mut a, mut b) = (signing("a"), signing("b"));
+    let mut a = signing("a");
+    let mut b = signing("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 10);
     fill(&mut a, 151, Options::default(), 10);
@@ -78,7 +80,8 @@ fn keys_that_change_faster_than_they_are_signed_are_still_sent() {
 
 #[test]
 fn a_delta_of_unsigned_records_is_signed_in_steps() {
-    let (mut a, mut b) = (signing("a"), signing("b"));
+    let mut a = signing("a");
+    let mut b = signing("b");
     fill(&mut a, 1_000, Options::default(), 0);
     connect(&mut a, &mut b, at(0));
     let mut wire = wire(&mut a, &mut b, &[]);

@@ -200,7 +200,10 @@ impl<S, In> Exchange<S, In> {
     /// Reports a failed attempt. Returns the error unless another attempt may follow.
     fn fail(&mut self, attempt: Unanswered, loan: Arc<Loan<In>>, error: BoxError) -> Result<(), BoxError> {
         let may_repeat = self.attempts.fail(attempt, AttemptFailure::of(&*error, loan.was_seen()));
-        let Some(body) = loan.take_back().filter(|_| may_repeat) else { return Err(error) };
+        if !may_repeat {
+            return Err(error);
+        }
+        let Some(body) = loan.take_back() else { return Err(error) };
         self.stage = Stage::Waiting(body, error);
         Ok(())
     }
