@@ -39,6 +39,7 @@ impl ControllerFactory for ShortQueueFactory {
             acked: 0,
             in_flight: 0,
             last_sent: now,
+            recent_rtts: [Duration::ZERO; 2],
         })
     }
 }
@@ -54,6 +55,8 @@ pub(super) struct ShortQueue {
     /// At least the bytes in flight: it includes the bare acks that were sent since the peer's last one.
     in_flight: u64,
     last_sent: Instant,
+    /// The round trips of the last two acks.
+    recent_rtts: [Duration; 2],
 }
 
 impl ShortQueue {
@@ -85,6 +88,7 @@ impl Controller for ShortQueue {
         let acked = std::mem::take(&mut self.acked);
         if acked > 0 {
             let sample = WindowSample { now, acked, rtt: self.history.latest_rtt(), app_limited };
+            self.recent_rtts = [sample.rtt, self.recent_rtts[0]];
             self.limit.adjust(sample, PACKETS_MIN * self.mtu, self.cubic.window());
         }
     }
@@ -103,7 +107,9 @@ impl Controller for ShortQueue {
     /// A full window admits one more packet after a pause. quinn would send neither pings nor acks until its next probe,
     /// whose back-off doubles: after an outage of ten seconds, a connection could stay silent for ten more.
     fn window(&self) -> u64 {
-        let pause = PAUSE_MIN.max(self.history.latest_rtt() * 2);
+        // The first ack after an outage may be for a packet from before it, and then measures the outage.
+        let [latest, previous] = self.recent_rtts;
+        let pause = PAUSE_MIN.max(latest.min(previous) * 2);
         if self.has_room() || clock::monotonic().into_std() < self.last_sent + pause {
             return self.usual_window();
         }

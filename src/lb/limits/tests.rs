@@ -186,6 +186,8 @@ mod slow {
         fleet.heal();
         fleet.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 8)).await;
         serve(&limits, 1, 3_000).await;
-        assert!(serve(&limits, 1, 500).await >= 95);
+        let used = serve(&limits, 1, 500).await;
+        let links: Vec<_> = fleet.iter().map(|peer| fleet[1].explain(&peer.node_id())).collect();
+        assert!(used >= 95, "{used} % of the limit is used, over {links:#?}");
     }
 }

@@ -349,3 +349,26 @@ mod slow {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_ack_from_before_an_outage_does_not_silence_a_full_window() {
+    let world = world(Weather::default());
+    let sender = world.node("sender");
+    let receiver = world.node("receiver");
+    sender.transport.dial_seed(receiver.address()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(21)).await;
+    sender.transport.send(&receiver.id(), Bytes::from_static(b"its ack is lost"));
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    world.network.group(receiver.address(), 9);
+    for _ in 0..50 {
+        sender.transport.send(&receiver.id(), vec![0; 1_000].into());
+    }
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    world.network.group(receiver.address(), 0);
+    receiver.transport.send(&sender.id(), Bytes::from_static(b"it carries that ack"));
+    for _ in 0..5 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        sender.transport.send(&receiver.id(), Bytes::from_static(b"ping"));
+    }
+    assert!(receiver.transport.counters().datagrams_received > 1);
+}
