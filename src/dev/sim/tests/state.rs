@@ -76,12 +76,19 @@ fn each_node_has_a_register_of_its_own() {
 /// Writes a record, and returns the time until all live nodes have it.
 fn spread_of(world: &mut World, node: &NodeId, of: &StateType, key: &str) -> Duration {
     world.broadcast(node, of, key, "open");
-    world.run_until(secs(10), |world| {
-        world.live().iter().all(|id| {
-            let states = world.process(id).core.states(of);
-            states.iter().any(|record| record.key == key)
-        })
-    })
+    // `run_until` looks only at an event that follows a pause of 500 µs, which is as long as the spread itself.
+    let step = Duration::from_micros(50);
+    let mut took = Duration::ZERO;
+    while !world
+        .live()
+        .iter()
+        .all(|id| world.process(id).core.states(of).iter().any(|record| record.key == key))
+    {
+        assert!(took < secs(10), "{key} has not spread");
+        world.run(step);
+        took += step;
+    }
+    took
 }
 
 /// A value of the typical size of a flow's.
