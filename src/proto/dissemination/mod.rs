@@ -71,6 +71,11 @@ impl Batch {
         self.payload.len() <= BATCH_LEN || self.payload.first() == Some(&kind::CLAIM)
     }
 
+    /// Whether it is one datagram of ordinary records. An urgent batch needs ranges that have two relays.
+    fn is_light(&self) -> bool {
+        !self.urgent && self.payload.len() <= BATCH_LEN && self.payload.first() == Some(&kind::RECORDS)
+    }
+
     fn needs_stream(&self) -> bool {
         self.payload.len() > STREAMED_FROM
     }

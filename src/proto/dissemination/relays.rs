@@ -13,6 +13,8 @@ use crate::{NodeId, NodeStatus};
 /// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss. Among 1,000
 /// simulated nodes an update takes about one copy for each, where gossip in rounds takes 16.
 const FAN: usize = 8;
+/// The fanout for a short batch of records at a node that awaits no ack. Sending a copy takes less time than another hop.
+const FAN_WIDE: usize = 32;
 /// Random draws before falling back to a full scan.
 const DRAWS: usize = 4;
 /// The largest range served directly when all its possible relays have just started; it bounds the copies.
@@ -22,6 +24,7 @@ const DIRECT_MAX: usize = 2 * FAN;
 struct Routing<'a> {
     batch: &'a Batch,
     streams: &'a RelayStreams,
+    fanout: usize,
     is_meshed: bool,
     help_requests: HelpRequests,
     routes: Vec<Route>,
@@ -37,7 +40,8 @@ impl Protocol {
             self.spreader.remember_own(&self.cx, batch);
         }
         let streams = &self.spreader.streams;
-        let mut routing = Routing { batch, streams, is_meshed, help_requests, routes: Vec::new() };
+        let fanout = if batch.is_light() && self.spreader.handoffs.is_empty() { FAN_WIDE } else { FAN };
+        let mut routing = Routing { batch, streams, fanout, is_meshed, help_requests, routes: Vec::new() };
         if let Some(span) = span {
             if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.cx.members.my_zone() {
                 // This node is the origin's helper, and one copy crosses from here too.
@@ -92,7 +96,7 @@ impl Routing<'_> {
         self.routes.push(Route { to, span, leaf: false });
     }
 
-    /// Cuts a range of one zone into about `FAN` ranges, and finds a relay for each.
+    /// Cuts a range of one zone into about `fanout` ranges, and finds a relay for each.
     fn split(&mut self, cx: &mut Context, ring: &[RingPlace], span: &Span, from: Option<&NodeId>) {
         let batch = self.batch;
         let nodes: Vec<_> = members::within(ring, span)
@@ -109,7 +113,7 @@ impl Routing<'_> {
             .map(|id| cx.members.place_of(id))
             .collect();
         holes.sort_unstable();
-        let size = nodes.len().div_ceil(FAN);
+        let size = nodes.len().div_ceil(self.fanout);
         let mut lo = span.lo;
         let mut at = 0;
         while at < nodes.len() {

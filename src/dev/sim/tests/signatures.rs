@@ -82,12 +82,15 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
 mod slow {
     use super::*;
 
+    /// More than a full mesh has, in which single writes need no relay.
+    const NODES: usize = 36;
+
     #[test]
     fn a_relay_that_alters_records_is_named_by_the_next_node_and_the_originals_still_arrive() {
         seeds(0..6, |world| {
             world.settings.signed = Signed::All;
             world.link.loss = 0.01;
-            let nodes = settled(world, 24);
+            let nodes = settled(world, NODES);
             let liar = &nodes[5];
             world.alters.insert(liar.clone(), altered);
             for number in 0..40 {
@@ -117,7 +120,7 @@ mod slow {
     #[test]
     fn without_signatures_the_same_relay_is_believed() {
         seeds(0..2, |world| {
-            let nodes = settled(world, 24);
+            let nodes = settled(world, NODES);
             world.alters.insert(nodes[5].clone(), altered);
             // The simulator's checks panic when an altered record is delivered.
             let believed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
