@@ -151,7 +151,7 @@ pub struct Config {
     /// The number of random peers in each gossip round. Unit: peers, 1 to 64. Default: 2.
     ///
     /// More reaches a missed node in fewer intervals and costs that many more packets; with 1 a lossy network
-    /// needs about twice as long.
+    /// needs about twice as long. In a full mesh, one fixed peer replaces two of them until a loss is repaired.
     pub gossip_fanout: usize,
 
     /// The time between push-pulls with a random peer. Unit: whole milliseconds, 1 to a day. Default: 10,000 ms.

@@ -1,7 +1,7 @@
 //! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`, `membership`, `store`,
 //! and each calls those after it. Where a lower room has news for a higher one, it calls a hook, which holds no rule.
 
-use crate::proto::Protocol;
+use crate::proto::{Protocol, records::path::RecordPath};
 use crate::wire::{Digests, Packet, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
@@ -88,9 +88,9 @@ impl Protocol {
         self.sync.note_bypassing(&self.store, from, batch);
     }
 
-    /// Announces that an entry of the version vector has grown.
-    pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64) {
+    /// Announces that an entry of the version vector has grown. A local write counts as spread.
+    pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64, path: RecordPath) {
         self.sync_state.note_change(self.cx.now.time);
-        self.gossip.queue(of, source, epoch, self.cx.now);
+        self.gossip.queue(&mut self.cx, (of.clone(), source.clone(), epoch), path);
     }
 }

@@ -127,6 +127,9 @@ impl Protocol {
             let fanout = self.cx.config.gossip_fanout;
             self.lists.advertise(&mut self.cx, fanout);
         }
+        if self.lists.ticks > 0 || !self.lists.asked.is_empty() {
+            self.cx.plan_gossip();
+        }
     }
 
     #[cfg(any(test, feature = "sim"))]
@@ -149,6 +152,7 @@ impl Lists {
         self.ticks = 2 * log10_ceil(cx.members.live() + 1);
         self.asked.retain(|_, asked| asked.is_open(cx.now));
         self.advertise(cx, FIRST_FANOUT);
+        cx.plan_gossip();
     }
 
     fn advertise(&self, cx: &mut Context, fanout: usize) {
@@ -248,6 +252,7 @@ impl Lists {
         let asked = Asked::new(head.age.clone(), cx.now);
         self.asked.insert((head.issuer, peer.clone()), asked);
         cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer: head.issuer });
+        cx.plan_gossip();
     }
 
     fn ask_again(&mut self, cx: &mut Context) {

@@ -2,11 +2,12 @@
 //! records that they lack.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
-use crate::proto::{EntryKey, Now, Protocol, Ranges, Store, Time, Timer};
+use crate::NodeId;
+use crate::proto::records::path::RecordPath;
+use crate::proto::{Context, EntryKey, Now, Protocol, Ranges, Store, Time};
 use crate::wire::{DotList, Dots, Packet, kind, limits};
-use crate::{NodeId, StateType};
 
 /// Gives the relays time to deliver before a change is gossiped.
 pub(super) const NEWS_AGE: Duration = Duration::from_millis(30);
@@ -22,13 +23,24 @@ const RANGES_MAX: usize = 8;
 const REPLY_LEN: usize = 64 * 1024;
 /// The share of ticks whose partners are drawn from all zones. It trades traffic between zones against slower repair.
 const CROSS_ZONE_PERCENT: u8 = 2;
+/// The random peers that the opposite member replaces. Every node is opposite to one other, whereas two random digests
+/// from each node miss one node in seven.
+const OPPOSITE_COUNTS_AS: usize = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gossip {
-    /// Version vector entries that changed since they were last gossiped, with the time of the first change.
-    news: BTreeMap<EntryKey, Time>,
+    /// Version vector entries that changed since they were last gossiped.
+    news: BTreeMap<EntryKey, ChangedEntry>,
     /// The dots that far peers have announced and this node lacked, with the time to pull them.
     far_pulls: BTreeMap<NodeId, (Time, DotList)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ChangedEntry {
+    /// The time of the first change.
+    since: Time,
+    /// The relays had missed this node, and so may have missed others.
+    was_repaired: bool,
 }
 
 impl Gossip {
@@ -43,8 +55,12 @@ impl Gossip {
     }
 
     /// Queues a changed version vector entry for gossip.
-    pub(crate) fn queue(&mut self, of: &StateType, source: &NodeId, epoch: u64, now: Now) {
-        self.news.entry((of.clone(), source.clone(), epoch)).or_insert(now.time);
+    pub(in crate::proto) fn queue(&mut self, cx: &mut Context, key: EntryKey, path: RecordPath) {
+        if self.news.is_empty() {
+            cx.plan_gossip();
+        }
+        let entry = self.news.entry(key).or_insert(ChangedEntry { since: cx.now.time, was_repaired: false });
+        entry.was_repaired |= path != RecordPath::Spread;
     }
 
     /// Keeps a far peer's digest for later, unless an earlier one waits. A digest is only a hint.
@@ -61,14 +77,47 @@ impl Gossip {
         Some((peer, missing))
     }
 
+    fn send_digest(&mut self, cx: &mut Context, store: &Store) {
+        if self.news.is_empty() {
+            return;
+        }
+        let peers = self.choose_peers(cx);
+        if peers.is_empty() {
+            return;
+        }
+        let list = self.take_digest(store, cx.now);
+        if !list.dots.is_empty() {
+            cx.io.counters.gossip_sent += peers.len() as u64;
+            for peer in peers {
+                cx.send_part(&peer, kind::NEWS, &list);
+            }
+        }
+    }
+
+    fn choose_peers(&self, cx: &mut Context) -> Vec<NodeId> {
+        let own = cx.members.part_of(&cx.members.my_zone().clone());
+        let opposite = opposite_member(cx, own.clone());
+        let crosses = own.is_empty() || cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
+        let has_repairs = self.news.values().any(|entry| entry.was_repaired);
+        let mut count = cx.config.gossip_fanout;
+        if opposite.is_some() && !crosses && !has_repairs {
+            count = count.saturating_sub(OPPOSITE_COUNTS_AS);
+        }
+        let part = if crosses { 0..cx.members.ring().len() } else { own };
+        let chosen = BTreeSet::from_iter(opposite);
+        let mut peers = cx.members.some_alive_within(&mut cx.io.rng, part, count, &chosen);
+        peers.extend(chosen);
+        peers
+    }
+
     /// Takes the entries that are due and fit in a datagram.
     fn take_digest(&mut self, store: &Store, now: Now) -> DotList {
         let mut list = DotList { dots: Vec::new() };
         let mut size = 0;
         let mut sent = Vec::new();
         // Oldest first, so that busy sources cannot starve the others.
-        let aged = self.news.iter().filter(|(_, since)| now.time.since(**since) >= NEWS_AGE);
-        let mut aged: Vec<_> = aged.map(|(key, since)| (*since, key)).collect();
+        let aged = self.news.iter().filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE);
+        let mut aged: Vec<_> = aged.map(|(key, entry)| (entry.since, key)).collect();
         aged.sort_unstable();
         for (_, key) in aged {
             let (state_type, source, epoch) = key;
@@ -92,9 +141,21 @@ impl Gossip {
     }
 }
 
+/// The member half a ring away in this node's zone, if the cluster is a full mesh. It lies in another relay's range.
+fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
+    if zone.is_empty() || !cx.is_meshed() {
+        return None;
+    }
+    let mine = cx.members.me().place;
+    let others = &cx.members.ring()[zone];
+    let next = others.partition_point(|other| other.hash < mine);
+    let opposite = others[(next + others.len() / 2) % others.len()].node_id.clone();
+    cx.members.can_relay(&opposite).then_some(opposite)
+}
+
 impl Protocol {
     pub(in crate::proto) fn gossip(&mut self) {
-        self.cx.io.timers.set(Timer::Gossip, self.cx.now.time + self.cx.config.gossip_interval);
+        self.cx.io.gossiped = self.cx.now.time;
         if self.swim.leave.has_begun() {
             return;
         }
@@ -103,23 +164,9 @@ impl Protocol {
             let (missing, count) = self.missing_dots(&peer, &list);
             self.pull(&peer, &missing, count);
         }
-        if self.gossip.news.is_empty() {
-            return;
-        }
-        let own = self.cx.members.part_of(&self.cx.members.my_zone().clone());
-        let cross = own.is_empty() || self.cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
-        let part = if cross { 0..self.cx.members.ring().len() } else { own };
-        let fanout = self.cx.config.gossip_fanout;
-        let peers = self.cx.members.some_alive_within(&mut self.cx.io.rng, part, fanout, &BTreeSet::new());
-        if peers.is_empty() {
-            return;
-        }
-        let list = self.gossip.take_digest(&self.store, self.cx.now);
-        if !list.dots.is_empty() {
-            self.cx.io.counters.gossip_sent += peers.len() as u64;
-            for peer in peers {
-                self.cx.send_part(&peer, kind::NEWS, &list);
-            }
+        self.gossip.send_digest(&mut self.cx, &self.store);
+        if !self.gossip.news.is_empty() || !self.gossip.far_pulls.is_empty() {
+            self.cx.plan_gossip();
         }
     }
 
@@ -128,6 +175,7 @@ impl Protocol {
         let (missing, count) = self.missing_dots(from, list);
         if count > 0 && self.cx.members.is_far(from) {
             self.gossip.defer_pull(from, missing, self.cx.now.time);
+            self.cx.plan_gossip();
         } else {
             self.pull(from, &missing, count);
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Batch, SPANS_RETRIED, Spreader};
 use crate::NodeId;
 use crate::proto::inbox::{self, Part};
-use crate::proto::{Context, Now, Protocol, Time, records::signatures::RecordPath};
+use crate::proto::{Context, Now, Protocol, Time, records::path::RecordPath};
 use crate::wire::{Malformed, Span, SpreadHead, codec};
 
 /// Above this many unacknowledged hand-offs, this node refuses to relay.
@@ -161,7 +161,7 @@ impl Protocol {
         for part in parts {
             match part {
                 Part::Records(batch) => {
-                    self.merge_records(from, &batch);
+                    self.merge_records(from, &batch, RecordPath::Spread);
                 }
                 part => {
                     if let Part::Claim(signed) = &part {

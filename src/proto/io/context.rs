@@ -1,10 +1,12 @@
 //! The context in which every part acts: the host's side, the member table, the settings and the time.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::Serialize;
 
 use super::Io;
-use crate::proto::{Members, Now, Output, ProtocolConfig};
+use crate::proto::{Members, Now, Output, ProtocolConfig, Timer};
 use crate::wire::Packet;
 use crate::{ClusterEvent, EventData, EventKind, NodeId};
 
@@ -54,6 +56,17 @@ impl Context {
         let (oldest, newest) = self.io.versions;
         let linked = self.members.get(peer).filter(|member| member.linked);
         u8::try_from(linked.map_or(oldest, |member| member.speaks.clamp(oldest, newest))).unwrap_or(u8::MAX)
+    }
+
+    /// Asks for the next gossip tick. Ticks without work are skipped, so that an idle node sleeps. The others keep their
+    /// phase, or all nodes would tick together after an update.
+    pub(in crate::proto) fn plan_gossip(&mut self) {
+        let interval = self.config.gossip_interval;
+        let passed = self.now.time.since(self.io.gossiped).as_micros() % interval.as_micros().max(1);
+        let rest = interval.saturating_sub(Duration::from_micros(passed.try_into().unwrap_or(u64::MAX)));
+        if self.io.timers.at(&Timer::Gossip).is_none() {
+            self.io.timers.set(Timer::Gossip, self.now.time + rest);
+        }
     }
 
     pub(in crate::proto) fn event_data(&mut self, kind: EventKind, id: Option<NodeId>, data: EventData) {

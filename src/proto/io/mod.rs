@@ -21,6 +21,8 @@ pub(super) struct Io {
     pub(super) counters: ProtoCounters,
     /// The latest time of any input that went through `Protocol::enter`. Unlike `Context::now`, it never goes back.
     pub(super) entered: Time,
+    /// The time of the latest gossip tick.
+    pub(super) gossiped: Time,
     /// The oldest and newest wire version that this node speaks.
     versions: (u16, u16),
 }
@@ -33,6 +35,7 @@ impl Io {
             rng,
             counters: ProtoCounters::default(),
             entered: now,
+            gossiped: now,
             versions,
         }
     }

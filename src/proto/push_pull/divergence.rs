@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::deletions::{PURGE_PAUSE, has_live_owner};
 use super::{Exchange, FRAME_LEN, PushPull, plan::TypeDelta, wants::RANGES_PER_ENTRY};
-use crate::proto::records::signatures::RecordPath;
+use crate::proto::records::path::RecordPath;
 use crate::proto::store::Holdings;
 use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, time::millis};
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};

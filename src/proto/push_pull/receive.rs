@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, REFUSED_MAX, restart_stall_timer};
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
+use crate::proto::records::path::RecordPath;
 use crate::proto::records::{intake, old_file::PeerMemory};
 use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
 use crate::wire::{
@@ -253,7 +254,7 @@ impl Protocol {
         let refused = if self.cx.config.signs(place.0.as_str()) {
             self.take_records(peer, to_verify()?)
         } else {
-            self.merge_records(peer, batch)
+            self.merge_records(peer, batch, RecordPath::Direct)
         };
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.bygone.note_sent(&place, &batch.records);

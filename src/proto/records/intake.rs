@@ -1,6 +1,6 @@
 //! Admits peers' records to the store, whether they came by relay, gossip or push-pull.
 
-use super::signatures::RecordPath;
+use super::path::RecordPath;
 use crate::proto::{Members, Now, Protocol, Store, store::lamport};
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
@@ -17,7 +17,7 @@ impl Protocol {
     /// Verifies and merges records. Returns the refused sequence numbers.
     pub(in crate::proto) fn take_records(&mut self, from: &NodeId, mut batch: RecordBatch) -> Vec<u64> {
         let mut refused = self.verify_batch(from, &mut batch, RecordPath::Direct);
-        refused.extend(self.merge_records(from, &batch));
+        refused.extend(self.merge_records(from, &batch, RecordPath::Direct));
         refused
     }
 
@@ -26,6 +26,7 @@ impl Protocol {
         &mut self,
         from: &NodeId,
         batch: &RecordBatch<WireRecord<K, B>>,
+        path: RecordPath,
     ) -> Vec<u64> {
         let now = self.cx.now;
         if batch.source == *from && batch.records.iter().any(|record| is_far_ahead(record.version, now)) {
@@ -58,7 +59,7 @@ impl Protocol {
         if outcome.new_dots
             && let Some(state_type) = self.store.kept_type(&batch.state_type)
         {
-            self.on_new_dots(&state_type, &batch.source, batch.epoch);
+            self.on_new_dots(&state_type, &batch.source, batch.epoch, path);
         }
         #[cfg(feature = "metrics")]
         // The records of the initial sync are old, and would distort the histogram.

@@ -16,6 +16,7 @@ pub(super) mod expiry_guesses;
 pub(super) mod intake;
 pub(super) mod old_file;
 pub(super) mod old_writes;
+pub(super) mod path;
 pub(super) mod precheck;
 pub(super) mod registers;
 pub(super) mod renewal;

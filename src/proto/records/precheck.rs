@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::signatures::{RecordPath, VerifiedSignatures, proof_to_verify, signed_digest};
+use super::path::RecordPath;
+use super::signatures::{VerifiedSignatures, proof_to_verify, signed_digest};
 use super::signing::signed_message;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::store::Precedence;

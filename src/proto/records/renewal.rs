@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::{signatures::RecordPath, signing::RecordKey, slow_key::SigningQueue};
+use super::{path::RecordPath, signing::RecordKey, slow_key::SigningQueue};
 use crate::proto::{Context, Protocol, Store, Time, Timer, store::SourceCursor};
 use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};

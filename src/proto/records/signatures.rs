@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
+use super::path::RecordPath;
 use super::signing::{KeyBackoff, signed_message};
 use super::{slow_key::SigningQueue, writer_chains::WriterChains};
 use crate::proto::membership::table::stored_claim::chain_hash;
@@ -18,17 +19,6 @@ use crate::{EventData, EventKind, NodeId, StateType};
 
 /// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the subscribers.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
-
-/// How records arrived, which decides whether known ones are verified.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecordPath {
-    /// For relaying. Known records are verified too, or peers would blame this node for a forgery.
-    Spread,
-    /// For this node only. Known records are skipped.
-    Direct,
-    /// Resent to repair a divergence.
-    Resent,
-}
 
 /// Why a record is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
+use super::path::RecordPath;
 use super::signing::{RecordKey, attach_proof, keeps_proof};
 use crate::proto::store::SendLane;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
@@ -245,7 +246,7 @@ impl Protocol {
         let mut batch = entry.to_batch(&self.me, now);
         attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &Proof { signature, ..proof });
         self.cx.io.counters.records_spread += 1;
-        self.on_new_dots(&entry.of, &batch.source, entry.epoch);
+        self.on_new_dots(&entry.of, &batch.source, entry.epoch, RecordPath::Spread);
         self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent);
         self.end_leave_if_spread();
     }

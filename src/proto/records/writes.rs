@@ -1,5 +1,6 @@
 //! Local writes and removals: each is checked, stored, reported to readers and queued to be spread.
 
+use super::path::RecordPath;
 use crate::proto::store::SendLane;
 use crate::proto::store::lamport::{self, Lamport};
 use crate::proto::{Now, Protocol, time::wall_ms};
@@ -177,7 +178,7 @@ impl Protocol {
 
     pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType) {
         let epoch = self.cx.members.me().body.epoch;
-        self.on_new_dots(state_type, &self.me.clone(), epoch);
+        self.on_new_dots(state_type, &self.me.clone(), epoch, RecordPath::Spread);
     }
 
     /// Replaces the version clock. Call before any record is written or received.

@@ -54,9 +54,11 @@ impl Protocol {
 
     fn check_timers(&self) {
         let is_set = |timer: Timer| self.cx.io.timers.at(&timer).is_some();
-        for timer in [Timer::Period, Timer::Gossip, Timer::PushPull, Timer::HealPartition, Timer::Sweep] {
+        for timer in [Timer::Period, Timer::PushPull, Timer::HealPartition, Timer::Sweep] {
             assert!(is_set(timer.clone()), "{timer:?} runs for a node's whole life");
         }
+        let has_news = self.gossip.waiting_for() > 0 && !self.swim.leave.has_begun();
+        assert!(!has_news || is_set(Timer::Gossip), "news would never be gossiped");
         for (id, _) in self.cx.members.others().filter(|(_, member)| member.status == NodeStatus::Suspect) {
             let waits = is_set(Timer::Suspicion(id.clone())) || is_set(Timer::EarlyCheck(id.clone()));
             assert!(

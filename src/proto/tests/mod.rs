@@ -6,6 +6,7 @@ mod bad_input;
 mod bounded_steps;
 mod distrust;
 mod full_links;
+mod gossip;
 mod helpers;
 mod last_check;
 mod membership;

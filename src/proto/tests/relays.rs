@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// A fleet whose members all know and are connected to one another, but for some pairs that never met.
-fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> BTreeMap<NodeId, Protocol> {
+pub(super) fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> BTreeMap<NodeId, Protocol> {
     let mut cores: Vec<_> = zones
         .iter()
         .enumerate()

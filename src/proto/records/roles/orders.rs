@@ -1,7 +1,8 @@
 //! Decides whether a peer's record of a guarded type counts: by the record, its signer's chain and the revocation lists.
 
 use super::rights;
-use crate::proto::records::signatures::{RecordFault, RecordPath, read_proof};
+use crate::proto::records::path::RecordPath;
+use crate::proto::records::signatures::{RecordFault, read_proof};
 use crate::proto::{Now, Protocol, store::Precedence};
 use crate::wire::{Proof, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};

@@ -1,0 +1,124 @@
+//! The cost of an update in hand-offs, digests and ticks, and the time in which gossip repairs its loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::relays::fleet;
+use crate::proto::{Protocol, Timer, testing::support::*};
+use crate::wire::{Took, kind};
+use crate::{NodeId, Options, Value};
+
+const NODES: usize = 32;
+/// The time of the write, at which no node counts as just started.
+const WRITTEN: u64 = 5_000;
+
+/// A full mesh in which only gossip ticks run.
+struct QuietMesh(BTreeMap<NodeId, Protocol>);
+
+impl QuietMesh {
+    fn new() -> Self {
+        let mut cores = fleet(&[0; NODES], &BTreeSet::new());
+        let ids: Vec<_> = cores.keys().cloned().collect();
+        for (seed, core) in (0..).zip(cores.values_mut()) {
+            let took = message(kind::TOOK, &Took { handoffs: core.spreader.waits().0.collect() });
+            for id in &ids {
+                core.handle_message(id, &took, at(3));
+            }
+            core.cx.io.rng.seed(seed);
+            core.cx.io.timers.clear(&Timer::Gossip);
+            drain(core);
+        }
+        Self(cores)
+    }
+
+    /// Writes at the first node, and returns the number of its hand-offs.
+    fn write(&mut self, key: &str, ms: u64) -> u64 {
+        let writer = self.0.values_mut().next().unwrap();
+        let before = writer.counters().handoffs;
+        writer.broadcast(&"t".into(), key, Value::encode(&1).unwrap(), Options::default(), at(ms)).unwrap();
+        writer.counters().handoffs - before
+    }
+
+    fn deliver(&mut self, except_to: &[NodeId], ms: u64) {
+        let mut senders: Vec<_> = self.0.keys().cloned().collect();
+        while let Some(from) = senders.pop() {
+            for (to, bytes) in sent(&drain(self.0.get_mut(&from).unwrap())) {
+                if !except_to.contains(&to) {
+                    self.0.get_mut(&to).unwrap().handle_message(&from, &bytes, at(ms));
+                    senders.push(to);
+                }
+            }
+        }
+    }
+
+    /// Runs the ticks that are due in this interval after the write, and returns their number.
+    fn tick(&mut self, interval: u64) -> usize {
+        let ms = WRITTEN + 200 * interval;
+        let mut ticks = 0;
+        for core in self.0.values_mut() {
+            if core.cx.io.timers.at(&Timer::Gossip).is_some_and(|due| due <= at(ms).time) {
+                core.cx.io.timers.clear(&Timer::Gossip);
+                core.as_of(at(ms)).gossip();
+                ticks += 1;
+            }
+        }
+        self.deliver(&[], ms);
+        ticks
+    }
+
+    fn holders(&self) -> usize {
+        self.0.values().filter(|core| core.get(&"t".into(), "k").is_some()).count()
+    }
+
+    fn digests(&self) -> u64 {
+        self.0.values().map(|core| core.counters().gossip_sent).sum()
+    }
+
+    /// The nodes other than the writer, in the order of the ring.
+    fn ring(&mut self) -> Vec<NodeId> {
+        let writer = self.0.values_mut().next().unwrap();
+        writer.cx.members.ring().iter().map(|place| place.node_id.clone()).collect()
+    }
+}
+
+#[test]
+fn a_writer_that_awaits_no_ack_needs_no_relay_in_a_full_mesh() {
+    let mut mesh = QuietMesh::new();
+    assert_eq!(mesh.write("first", WRITTEN), 31);
+    assert!((8..=9).contains(&mesh.write("second", WRITTEN + 1)));
+}
+
+#[test]
+fn a_delivered_update_costs_each_node_one_tick_and_about_one_digest() {
+    let mut mesh = QuietMesh::new();
+    mesh.write("k", WRITTEN);
+    mesh.deliver(&[], WRITTEN);
+    assert_eq!(mesh.tick(1), NODES);
+    assert_eq!(mesh.tick(2), 0);
+    assert!((32..=38).contains(&mesh.digests()), "{}", mesh.digests());
+}
+
+#[test]
+fn one_tick_repairs_every_node_of_a_lost_range() {
+    let mut before = QuietMesh::new();
+    for range in before.ring().chunks(8) {
+        let mut mesh = QuietMesh(before.0.clone());
+        mesh.write("k", WRITTEN);
+        mesh.deliver(range, WRITTEN);
+        assert_eq!(mesh.holders(), NODES - range.len());
+        mesh.tick(1);
+        assert_eq!(mesh.holders(), NODES);
+    }
+}
+
+/// Two random peers for each node would reach four in five.
+#[test]
+fn an_update_that_no_relay_got_spreads_by_gossip_alone() {
+    let mut mesh = QuietMesh::new();
+    let all = mesh.ring();
+    mesh.write("k", WRITTEN);
+    mesh.deliver(&all, WRITTEN);
+    for interval in 1..=8 {
+        mesh.tick(interval);
+    }
+    assert!(mesh.holders() >= NODES * 7 / 8, "{}", mesh.holders());
+}
