@@ -10,11 +10,11 @@ use super::{
     access::{self, ClientAccess},
     answers::{AdoptedOrders, WriteCheck},
     apply, backends,
-    client::{ControlClient, item, next},
+    client::{ControlClient, good, item},
     entries,
-    events::{EventList, WatchEnd},
+    events::EventList,
     journal::OrderLine,
-    json::{millis, moment, of_change, of_event, of_record, plain, readable_as},
+    json::{millis, moment, of_record, plain, readable_as},
     limits,
     node_answers::{
         EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList, MemberPart,
@@ -25,11 +25,9 @@ use super::{
     refusal::{Refusal, failure, sent},
     roll::{self, ClaimedRoll},
     sources,
+    watching::ClientWatch,
 };
-use crate::{
-    Cluster, Error, EventKind, NodeId, NodeInfo, NodeStatus, Options, Spread, StateChange, StateType,
-    SyncableState,
-};
+use crate::{Cluster, Error, NodeId, NodeInfo, NodeStatus, Options, Spread, StateType, SyncableState};
 
 /// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
 const AHEAD: usize = 4;
@@ -40,6 +38,8 @@ pub(super) struct ClientState {
     /// The parts of an `apply` that the client has sent so far.
     unapplied: Option<ApplyRequest>,
     roll: Option<ClaimedRoll>,
+    /// The watch that takes the connection over.
+    pub(super) watch: Option<ClientWatch>,
 }
 
 /// Answers one request. Fails if writing to the client fails.
@@ -89,7 +89,8 @@ pub(super) async fn answer(
         }
         Request::Remove { state_type, key } => sent(remove(service, &state_type, key)),
         Request::Watch { state_type, nodes, backends: false } => {
-            return watch(service, state_type, nodes, client).await;
+            state.watch = Some(ClientWatch::new(cluster, state_type, nodes));
+            return Ok(());
         }
         Request::Limits {} => sent(limits::all(service)),
         Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, debt, who } => {
@@ -139,22 +140,10 @@ fn not_by_socket(what: &str) -> String {
     )
 }
 
-/// Marks the fields of an answer as a success.
-fn good(mut answer: Value) -> Value {
-    answer["ok"] = true.into();
-    answer
-}
-
 /// Looks a type up by name, since the name alone does not say whether it is per-node or shared.
 fn named(cluster: &Cluster, name: &str) -> StateType {
     let stored = || cluster.state_types().into_keys().find(|state_type| state_type.as_str() == name);
     cluster.declared_type(name).or_else(stored).unwrap_or_else(|| name.into())
-}
-
-/// The known types with this name, or both possible kinds if there is none yet.
-fn all_named(cluster: &Cluster, name: String) -> Vec<StateType> {
-    let known: Vec<_> = cluster.state_types().into_keys().filter(|known| known.as_str() == name).collect();
-    if known.is_empty() { vec![StateType::shared(name.clone()), StateType::per_node(name)] } else { known }
 }
 
 fn members(service: &Service) -> MemberList {
@@ -411,41 +400,4 @@ fn types(cluster: &Cluster) -> TypeList {
         });
     }
     TypeList { types }
-}
-
-/// Streams events until the client disconnects or the socket closes. A slow client gets `lagged` items.
-async fn watch(
-    service: &Service,
-    state_type: Option<String>,
-    nodes: bool,
-    client: &mut ControlClient,
-) -> io::Result<()> {
-    let cluster = service.cluster();
-    let state_types = state_type.map(|name| all_named(cluster, name)).unwrap_or_default();
-    let mut events = if nodes || state_types.is_empty() { vec![cluster.events()] } else { Vec::new() };
-    let mut changes: Vec<_> =
-        state_types.iter().map(|state_type| cluster.driver().watch_for_client(state_type)).collect();
-    loop {
-        let line = tokio::select! {
-            (_, event) = next(&mut events) => {
-                if nodes && event.kind == EventKind::StateChanged {
-                    continue;
-                }
-                item(&of_event(&event))
-            }
-            (of, change) = next(&mut changes) => {
-                if let StateChange::Lagged { .. } = &change {
-                    changes[of] = cluster.driver().watch_for_client(&state_types[of]); // replays all current records
-                }
-                item(&of_change(&change))
-            }
-            () = client.hung_up() => return Ok(()),
-            () = service.stopped() => break,
-        };
-        tokio::select! {
-            sent = client.send_untimed(&line) => sent?,
-            () = service.stopped() => return Ok(()), // a line is half written
-        }
-    }
-    client.send(&good(json!(WatchEnd { ended: "the agent is ending" }))).await
 }

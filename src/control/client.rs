@@ -14,13 +14,19 @@ use tokio::{
 use super::protocol::{REQUEST_LEN_MAX, Request};
 
 /// Time allowed for reading a line of an answer. Watches are exempt.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// Interval at which an idle connection is checked for a disconnect.
-const POLL: Duration = Duration::from_secs(1);
+pub(super) const POLL: Duration = Duration::from_secs(1);
 
 /// Wraps one item of an answer.
 pub(super) fn item(item: &impl Serialize) -> Value {
     json!({ "item": item })
+}
+
+/// Marks the fields of an answer as a success.
+pub(super) fn good(mut answer: Value) -> Value {
+    answer["ok"] = true.into();
+    answer
 }
 
 /// Encodes one line. Answers become a [`Value`] first, because that sorts their keys.
@@ -35,6 +41,11 @@ pub(super) struct ControlClient(BufReader<UnixStream>);
 impl ControlClient {
     pub(super) fn new(stream: UnixStream) -> Self {
         Self(BufReader::new(stream))
+    }
+
+    /// Takes the socket out of the runtime. It stays non-blocking.
+    pub(super) fn into_std(self) -> io::Result<std::os::unix::net::UnixStream> {
+        self.0.into_inner().into_std()
     }
 
     /// Reads a request, or says why the line is none. An overlong line is discarded, and the connection stays usable.

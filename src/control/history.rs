@@ -40,14 +40,13 @@ impl History {
     pub(super) fn of(cluster: &Cluster, end: Arc<watch::Sender<bool>>) -> Self {
         let kept = Kept::default();
         let events = Arc::clone(&kept);
-        let subscription = cluster.subscribe(move |event: &ClusterEvent| {
-            if event.kind != EventKind::StateChanged {
+        let subscription =
+            cluster.driver().subscribe_without_records(Box::new(move |event: &ClusterEvent| {
                 keep(&events, of_event(event));
-            }
-            if event.kind == EventKind::ClusterHandedOver {
-                end.send_replace(true);
-            }
-        });
+                if event.kind == EventKind::ClusterHandedOver {
+                    end.send_replace(true);
+                }
+            }));
         Self { kept, subscriptions: vec![subscription] }
     }
 

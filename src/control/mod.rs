@@ -56,6 +56,7 @@ mod socket;
 mod sources;
 mod summary;
 mod targets;
+mod watching;
 
 use std::{
     fmt,
@@ -78,7 +79,6 @@ use self::{
     events::EventRow,
     history::History,
     journal::Journal,
-    latency::Latencies,
     node_answers::LatencyRow,
     open::OpenCache,
 };
@@ -146,6 +146,7 @@ pub struct Control {
     limit_rules: Option<LimitRules>,
     config_file: Option<PathBuf>,
     readers: Option<u32>,
+    watch_runtime: Option<Handle>,
     reload: Option<Callback<Result<Reloaded, String>>>,
     leave: Option<Callback<Result<(), String>>>,
     history: History,
@@ -170,6 +171,7 @@ impl Control {
             limit_rules: None,
             config_file: None,
             readers: None,
+            watch_runtime: None,
             reload: None,
             leave: None,
             history: History::of(cluster, Arc::clone(&end)),
@@ -255,13 +257,20 @@ impl Control {
         }
     }
 
+    /// Serves watches of records and events on the node's runtime, so that a change wakes no second thread.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_watches_on(mut self, runtime: Handle) -> Self {
+        self.watch_runtime = Some(runtime);
+        self
+    }
+
     /// Serves on a socket that is already open.
     #[doc(hidden)]
     pub fn serve_at(self, socket: ControlSocket) -> Serving {
         let shared = Shared {
             control: self,
             socket: socket.path().into(),
-            latencies: Arc::default(),
             everywhere: OpenCache::default(),
             pools: PoolCache::default(),
             applying: Semaphore::new(1),
@@ -347,7 +356,6 @@ pub struct Service {
 struct Shared {
     control: Control,
     socket: PathBuf,
-    latencies: Arc<Latencies>,
     everywhere: OpenCache,
     pools: PoolCache,
     /// One `apply` at a time, so that each plans with the result of the last.
@@ -406,7 +414,7 @@ impl Service {
     /// Replication latency per writer.
     #[must_use]
     pub fn latencies(&self) -> Vec<LatencyRow> {
-        self.shared.latencies.rows()
+        latency::rows(self.cluster().driver().arrivals().samples())
     }
 
     /// Returns the total number of events, and the retained events that follow the first `place`.

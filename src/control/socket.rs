@@ -325,6 +325,9 @@ async fn serve_client(mut client: ControlClient, access: ClientAccess, service: 
             }
             Err(fault) => client.send(&failure(&fault)).await?,
         }
+        if let Some(watch) = state.watch.take() {
+            return watch.serve(client, service).await;
+        }
     }
 }
 

@@ -35,6 +35,10 @@ pub(crate) trait Publishable: Clone + Send + Sync + 'static {
     fn rank(&self) -> Rank {
         Rank::Usual
     }
+
+    fn is_record_change(&self) -> bool {
+        false
+    }
 }
 
 type Callback<T> = dyn Fn(&T) + Send + Sync;
@@ -67,6 +71,10 @@ enum Reader<T> {
 }
 
 impl<T> Reader<T> {
+    fn skips_records(&self) -> bool {
+        matches!(self, Self::Callback(subscriber) if subscriber.skips_records)
+    }
+
     fn queue(&self) -> &BoundedQueue<Arc<T>> {
         match self {
             Self::Callback(subscriber) => &subscriber.queue,
@@ -79,6 +87,7 @@ struct Subscriber<T> {
     queue: BoundedQueue<Arc<T>>,
     callback: Box<Callback<T>>,
     has_thread: AtomicBool,
+    skips_records: bool,
 }
 
 impl<T: Publishable> Subscribers<T> {
@@ -95,6 +104,7 @@ impl<T: Publishable> Subscribers<T> {
         let event = Arc::new(event);
         for reader in readers.values() {
             match reader {
+                _ if reader.skips_records() && event.is_record_change() => {}
                 Reader::Callback(subscriber) => {
                     subscriber.queue.push_as(rank, Arc::clone(&event));
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
@@ -114,12 +124,24 @@ impl<T: Publishable> Subscribers<T> {
         }
     }
 
+    /// Whether any reader wants the changes of records.
     pub(crate) fn has_readers(&self) -> bool {
-        !read(&self.readers).is_empty()
+        !read(&self.readers).values().all(Reader::skips_records)
     }
 
     pub(crate) fn subscribe(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
+        self.add_callback(callback, false)
+    }
+
+    /// Subscribes to all items but the changes of records, which then wake no thread.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn subscribe_without_records(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
+        self.add_callback(callback, true)
+    }
+
+    fn add_callback(self: &Arc<Self>, callback: Box<Callback<T>>, skips_records: bool) -> Subscription {
         let subscriber = Arc::new(Subscriber {
+            skips_records,
             queue: BoundedQueue::with_capacity(self.capacity),
             callback,
             has_thread: AtomicBool::new(false),
@@ -216,6 +238,10 @@ impl Publishable for ClusterEvent {
             EventKind::ClusterHandedOver => Rank::Vital,
             _ => Rank::Usual,
         }
+    }
+
+    fn is_record_change(&self) -> bool {
+        self.kind == EventKind::StateChanged
     }
 }
 

@@ -12,9 +12,10 @@
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
 //! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`, `last_seen`,
-//!    `transitions`, `keeper` and the other fields of `Running`
+//!    `transitions`, `keeper`, `arrivals` and the other fields of `Running`
 
 mod advertise;
+mod arrivals;
 mod background;
 mod bounded_queue;
 mod certificate_expiry;
@@ -28,6 +29,8 @@ mod events;
 mod explain;
 mod fallback;
 mod first_sync;
+#[cfg(all(feature = "control", unix))]
+mod for_control;
 mod host;
 mod identity_files;
 mod identity_reload;
@@ -85,6 +88,7 @@ pub(crate) use self::direct::Work;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::operator::for_operator;
 use self::{
+    arrivals::ArrivalTimes,
     background::BackgroundTasks,
     bounded_queue::FEED_LEN_MAX,
     change_queue::ChangeReader,
@@ -163,6 +167,7 @@ pub(crate) struct Driver {
     writing: Arc<Mutex<()>>,
     tables: Mutex<BTreeSet<StateType>>,
     watchers: Arc<Watchers>,
+    arrivals: Arc<ArrivalTimes>,
     providers: Arc<Providers>,
     last_seen: Mutex<LastSeen>,
     transitions: Mutex<Transitions>,
@@ -252,6 +257,7 @@ impl Driver {
             setup: RwLock::new(Arc::new(Setup::new(config, checked))),
             updating: Mutex::default(),
             background: Mutex::default(),
+            arrivals: Arc::default(),
             subscribers: Arc::new(Subscribers::new(Arc::clone(&threads))),
             tables: Mutex::default(),
             watchers: Arc::default(),
@@ -713,10 +719,11 @@ impl Driver {
         let subscribers = Arc::clone(&self.subscribers);
         let watchers = Arc::clone(&self.watchers);
         let providers = Arc::clone(&self.providers);
+        let arrivals = Arc::clone(&self.arrivals);
         RecordListeners::new(move |of| {
             let records = providers.has(of);
-            let changes =
-                subscribers.has_readers() || watchers.watch(of) || (records && operator::is_operator());
+            let has_readers = arrivals.has_readers() || subscribers.has_readers() || watchers.watch(of);
+            let changes = has_readers || (records && operator::is_operator());
             Heard { changes, records }
         })
     }
@@ -724,6 +731,7 @@ impl Driver {
     /// Publishes a record change. A million may arrive at once, so records are cloned only for actual readers.
     fn publish_change(&self, change: &StateChange) {
         self.watchers.publish(change);
+        self.arrivals.note(change, &self.node_id);
         if let Some(record) = change.record()
             && self.subscribers.has_readers()
         {
@@ -760,12 +768,6 @@ impl Driver {
 
     pub(crate) fn watch(self: &Arc<Self>, state_type: &StateType) -> StateStream {
         StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Program)
-    }
-
-    /// Watches a type for a client that discards its copy after `Lagged`.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
-        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Client)
     }
 
     /// Watches a type for a table, which also receives the records of dead nodes.

@@ -73,6 +73,7 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
     let (sender, heard) = mpsc::channel();
     let subscriber = || Subscriber {
+        skips_records: false,
         queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
         callback: Box::new({
             let sender = sender.clone();
@@ -182,4 +183,17 @@ fn a_dropped_stream_is_forgotten() {
     let subscribers = subscribers();
     drop(subscribers.stream(|_| true));
     assert!(read(&subscribers.readers).is_empty());
+}
+
+#[cfg(all(feature = "control", unix))]
+#[test]
+fn a_subscriber_without_records_is_not_called_for_them() {
+    let subscribers = Arc::new(Subscribers::<ClusterEvent>::new(threads()));
+    let (sender, kinds) = mpsc::channel();
+    subscribers.subscribe_without_records(Box::new(move |event| sender.send(event.kind).unwrap()));
+    assert!(!subscribers.has_readers());
+    subscribers.publish(event(EventKind::StateChanged));
+    subscribers.publish(event(EventKind::RecordQuarantined));
+    assert_eq!(kinds.recv_timeout(LIMIT), Ok(EventKind::RecordQuarantined));
+    subscribers.close();
 }

@@ -10,6 +10,7 @@ mod input;
 mod issuer;
 mod limits;
 mod log;
+mod node_thread;
 mod notify;
 mod policy;
 mod reload;
@@ -46,6 +47,7 @@ use self::{
     balancers::{BalancerSetup, Balancers},
     limits::LimitPorts,
     log::Log,
+    node_thread::{NodeThread, THREADS_END},
     notify::ReadyFile,
     settings::{AgentSettings, Start},
     stick_tables::StickTables,
@@ -124,12 +126,12 @@ async fn ordered<T>(
 pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(), String> {
     let start = Start::new(options, socket)?;
     let log = Log::begin(start.settings.log()?)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| format!("cannot start threads: {error}; raise the thread limit"))?;
-    let ended = runtime.block_on(serve(&start, &log));
-    // A DNS lookup can block a thread for a long time.
-    runtime.shutdown_timeout(Duration::from_secs(1));
+    let no_threads = |error| format!("cannot start threads: {error}; raise the thread limit");
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(no_threads)?;
+    let node = NodeThread::spawn().map_err(no_threads)?;
+    let ended = runtime.block_on(serve(&start, &log, &node));
+    runtime.shutdown_timeout(THREADS_END);
+    node.join();
     match ended? {
         Ended::ForGood => Ok(()),
         Ended::ToRestart => Err(restart()),
@@ -145,7 +147,7 @@ fn restart() -> String {
     format!("the node has enrolled again under a new id, and cannot restart itself ({error}); start it again")
 }
 
-async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
+async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended, String> {
     let Start { options, settings, .. } = start;
     for warning in settings.warnings() {
         tracing::warn!(
@@ -183,19 +185,16 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
         Some(peer) => Some(StickTables::bind(&cluster, peer).await?),
         None => None,
     };
-    let started = tokio::select! {
-        started = cluster.start() => match started {
-            Err(_) if cluster.needs_new_handle() => return Ok(Ended::ToRestart),
-            started => started.map_err(|error| error.to_string())?,
-        },
-        () = signals.end() => None,
+    let started = match node.start(&cluster, signals.end()).await {
+        Err(_) if cluster.needs_new_handle() => return Ok(Ended::ToRestart),
+        started => started.map_err(|error| error.to_string())?,
     };
     let Some(started) = started else {
         cluster.stop().await.map_err(|error| error.to_string())?;
         return Ok(Ended::ForGood);
     };
 
-    let serving = control.serve_at(socket);
+    let serving = control.with_watches_on(node.runtime()).serve_at(socket);
     let service =
         Service { cluster: cluster.clone(), fleet: fleet.clone(), control: serving.service().clone(), ended };
     let mut services = JoinSet::new();

@@ -1,0 +1,62 @@
+//! Gives the node a thread of its own.
+//!
+//! A packet passes through several tasks. On a pool of workers each such step may wake another worker, which costs more than
+//! the step. The pool keeps the work that can be long or plentiful: commands, checks, the web server and rate limits.
+
+use std::{io, thread, time::Duration};
+
+use phalanx::{Cluster, Error, Started};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::oneshot,
+    task::JoinSet,
+};
+
+/// Time allowed at shutdown for blocking threads. A DNS lookup can block one for a long time.
+pub(super) const THREADS_END: Duration = Duration::from_secs(1);
+
+pub(super) struct NodeThread {
+    runtime: Handle,
+    end: oneshot::Sender<()>,
+    thread: thread::JoinHandle<()>,
+}
+
+impl NodeThread {
+    pub(super) fn spawn() -> io::Result<Self> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let (end, ended) = oneshot::channel();
+        let thread = thread::Builder::new().name("phalanx-node".into()).spawn(move || {
+            let _ = runtime.block_on(ended); // a dropped sender also means the end
+            runtime.shutdown_timeout(THREADS_END);
+        })?;
+        Ok(Self { runtime: handle, end, thread })
+    }
+
+    pub(super) fn runtime(&self) -> Handle {
+        self.runtime.clone()
+    }
+
+    /// Starts the node here. Returns `None` if `interrupt` comes first, once the start is rolled back.
+    pub(super) async fn start(
+        &self,
+        cluster: &Cluster,
+        interrupt: impl Future<Output = ()>,
+    ) -> Result<Option<Started>, Error> {
+        let cluster = cluster.clone();
+        let mut task = JoinSet::new();
+        task.spawn_on(async move { cluster.start().await }, &self.runtime);
+        tokio::select! {
+            Some(started) = task.join_next() => started.expect("a start does not panic, and nothing else ends it"),
+            () = interrupt => {
+                task.shutdown().await;
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) fn join(self) {
+        drop(self.end);
+        let _ = self.thread.join(); // a panic has been printed
+    }
+}

@@ -1,0 +1,27 @@
+//! The views of a node that only its control socket needs.
+
+use std::sync::Arc;
+
+use super::{
+    Driver, StateStream, Subscription, arrivals::ArrivalTimes, bounded_queue::FEED_LEN_MAX,
+    change_queue::ChangeReader,
+};
+use crate::{ClusterEvent, StateType};
+
+impl Driver {
+    /// Watches a type for a client that discards its copy after `Lagged`.
+    pub(crate) fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
+        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Client)
+    }
+
+    pub(crate) fn subscribe_without_records(
+        &self,
+        callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>,
+    ) -> Subscription {
+        self.subscribers.subscribe_without_records(callback)
+    }
+
+    pub(crate) fn arrivals(&self) -> &ArrivalTimes {
+        &self.arrivals
+    }
+}
