@@ -48,6 +48,7 @@ impl Apart {
             .args([setup.number, setup.nodes, setup.port.into()].map(|number| number.to_string()))
             .arg(&setup.home)
             .arg(if setup.listens == Listens::Not { "silent" } else { "tells" })
+            .arg(setup.has_zones.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
@@ -112,14 +113,6 @@ impl Node for Apart {
         unreachable!("those who write are in the first process");
     }
 
-    fn load(&self, _: Range<u64>, _: u64) {
-        unreachable!("those who write are in the first process");
-    }
-
-    fn holds(&self) -> usize {
-        0
-    }
-
     fn process(&self) -> Option<u32> {
         Some(self.child.id())
     }
@@ -141,8 +134,8 @@ fn told(line: &str) -> Option<(News, Instant)> {
 
 /// The node's side: serves the orders on the standard input until it ends.
 pub fn serve(words: &[String]) -> Result<(), Failure> {
-    let [system, number, nodes, port, home, listens] = words else {
-        return Err("a node is given six words".into());
+    let [system, number, nodes, port, home, listens, has_zones] = words else {
+        return Err("a node is given seven words".into());
     };
     let setup = Setup {
         system: System::parse(system).ok_or("no such system")?,
@@ -151,6 +144,7 @@ pub fn serve(words: &[String]) -> Result<(), Failure> {
         port: port.parse()?,
         home: home.into(),
         quiet: false,
+        has_zones: has_zones.parse()?,
         listens: if listens == "silent" { Listens::Not } else { Listens::Tells },
     };
     let (tells, news) = channel::<Told>();

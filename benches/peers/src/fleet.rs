@@ -3,19 +3,21 @@
 
 use std::{
     sync::{
+        Arc,
         atomic::{AtomicU16, Ordering::SeqCst},
         mpsc::{Receiver, Sender, channel},
     },
     time::{Duration, Instant},
 };
 
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     Failure,
     apart::Apart,
     machine,
     systems::{self, Ear, Listens, Node, Setup, System, Told},
+    zones::{self, Zones},
 };
 
 /// What a cluster is to be like.
@@ -43,7 +45,9 @@ pub struct Fleet {
     port: u16,
     news: Receiver<Told>,
     tells: Sender<Told>,
-    runtime: Option<Runtime>,
+    zones: Option<Arc<Zones>>,
+    /// One for each zone.
+    runtimes: Vec<Runtime>,
 }
 
 /// Each cluster of a process has ports of its own: those of the last may take a moment to become free.
@@ -62,7 +66,10 @@ pub fn patience(nodes: usize) -> u32 {
 
 impl Fleet {
     pub fn start(system: System, shape: Shape) -> Result<Self, Failure> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        Self::start_in(None, system, shape)
+    }
+
+    fn start_in(zones: Option<&Arc<Zones>>, system: System, shape: Shape) -> Result<Self, Failure> {
         let home = tempfile::tempdir()?;
         systems::prepare(system, home.path(), shape.nodes + 1)?; // one more may join
         let (tells, news) = channel();
@@ -76,8 +83,14 @@ impl Fleet {
             port: NEXT_PORT.fetch_add(PORTS, SeqCst),
             news,
             tells,
-            runtime: Some(runtime),
+            zones: zones.cloned(),
+            runtimes: Vec::new(),
         };
+        let zone_count = if zones.is_some() { zones::COUNT } else { 1 };
+        for first_node in 0..zone_count {
+            fleet.enter_zone_of(first_node)?;
+            fleet.runtimes.push(Builder::new_multi_thread().worker_threads(2).enable_all().build()?);
+        }
         fleet.start_nodes()?;
         Ok(fleet)
     }
@@ -85,8 +98,12 @@ impl Fleet {
     /// Starts one whose nodes see one another. Some systems now and then lose a newcomer until they compare everything;
     /// how often is measured elsewhere, and here they begin anew.
     pub fn formed(system: System, shape: Shape) -> Result<Self, Failure> {
+        Self::formed_in(None, system, shape)
+    }
+
+    pub fn formed_in(zones: Option<&Arc<Zones>>, system: System, shape: Shape) -> Result<Self, Failure> {
         for _ in 0..2 {
-            let fleet = Self::start(system, shape)?;
+            let fleet = Self::start_in(zones, system, shape)?;
             if fleet.until_all_see(shape.nodes, LIMIT * patience(shape.nodes)) {
                 fleet.until_calm()?;
                 return Ok(fleet);
@@ -95,14 +112,23 @@ impl Fleet {
         Err(format!("{} nodes did not find one another in time, twice", shape.nodes).into())
     }
 
+    /// Moves this thread to a node's zone, and returns the zone's number.
+    fn enter_zone_of(&self, node: usize) -> Result<usize, Failure> {
+        let Some(zones) = &self.zones else { return Ok(0) };
+        let zone = node % zones::COUNT;
+        zones.enter(zone)?;
+        Ok(zone)
+    }
+
     fn start_nodes(&mut self) -> Result<(), Failure> {
-        let runtime = self.runtime.as_ref().ok_or("it runs until it is dropped")?;
         let here = self.shape.nodes - self.shape.apart;
         self.begun = Instant::now();
         let pause = self.system.gossip_interval() / u32::try_from(here)?;
         let pace = if here > PACED.0 { PACED.1 } else { Duration::ZERO };
         let mut starting = Vec::new();
         for number in 0..here {
+            let zone = self.enter_zone_of(number)?;
+            let runtime = &self.runtimes[zone];
             let setup = self.setup(number);
             let ear = Ear::new(&setup, self.tells.clone());
             self.ears.push(ear.clone());
@@ -118,7 +144,7 @@ impl Fleet {
             }
         }
         for node in starting {
-            self.nodes.push(runtime.block_on(node)??);
+            self.nodes.push(self.runtimes[0].block_on(node)??);
         }
         for number in here..self.shape.nodes {
             let node = self.apart(number)?;
@@ -127,13 +153,13 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts a node that can be killed. An agent of Serf has a process of its own as it is.
+    /// Starts a node that can be killed. A server has a process of its own as it is.
     fn apart(&self, number: usize) -> Result<Box<dyn Node>, Failure> {
         let setup = self.setup(number);
         let ear = Ear::new(&setup, self.tells.clone());
+        let zone = self.enter_zone_of(number)?;
         if self.nodes[0].process().is_some() {
-            let runtime = self.runtime.as_ref().ok_or("it runs until it is dropped")?;
-            return runtime.block_on(systems::start(setup, ear));
+            return self.runtimes[zone].block_on(systems::start(setup, ear));
         }
         let node = Apart::new(&setup, ear)?;
         node.start()?;
@@ -145,6 +171,13 @@ impl Fleet {
         let last = self.nodes.len() - 1;
         self.nodes[last] = self.apart(last)?;
         Ok(self.until_all_see(self.nodes.len(), limit))
+    }
+
+    /// The processes of the nodes that are never killed: the servers, or else this one.
+    pub fn processes(&self) -> Vec<u32> {
+        let servers: Vec<_> =
+            self.nodes[..self.ears.len()].iter().filter_map(|node| node.process()).collect();
+        if servers.is_empty() { vec![std::process::id()] } else { servers }
     }
 
     /// A process for one more node, which does not run yet.
@@ -162,6 +195,7 @@ impl Fleet {
             home: self.home.path().into(),
             quiet: self.shape.quiet,
             listens: self.shape.listens,
+            has_zones: self.zones.is_some(),
         }
     }
 
@@ -213,7 +247,7 @@ impl Fleet {
 impl Drop for Fleet {
     fn drop(&mut self) {
         self.nodes.clear();
-        if let Some(runtime) = self.runtime.take() {
+        for runtime in self.runtimes.drain(..) {
             runtime.shutdown_timeout(Duration::from_secs(2));
         }
     }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use nix::time::ClockId;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::Failure;
@@ -77,12 +78,39 @@ impl Carried {
 
 /// The processor time that a process has used.
 pub fn processor_time(process: u32) -> Result<Duration, Failure> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
-    // After the name, which may hold anything, come the state and ten numbers.
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    let ticks =
-        after_name.split_whitespace().skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
-    Ok(Duration::from_millis(ticks * 10)) // a hundred a second, on every Linux
+    let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(process.try_into()?))?;
+    Ok(clock.now()?.into())
+}
+
+/// The use that some processes have made of the processors.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    pub time: Duration,
+    /// The times that a thread has slept. Threads that have ended do not count.
+    pub wakeups: u64,
+}
+
+impl Usage {
+    pub fn of(processes: &[u32]) -> Result<Self, Failure> {
+        let mut usage = Self::default();
+        for process in processes {
+            usage.time += processor_time(*process)?;
+            for thread in fs::read_dir(format!("/proc/{process}/task"))? {
+                let Ok(status) = fs::read_to_string(thread?.path().join("status")) else { continue };
+                let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+                usage.wakeups +=
+                    count.ok_or("the kernel counts no context switches")?.trim().parse::<u64>()?;
+            }
+        }
+        Ok(usage)
+    }
+
+    pub fn since(self, before: Self) -> Self {
+        Self {
+            time: self.time.saturating_sub(before.time),
+            wakeups: self.wakeups.saturating_sub(before.wakeups),
+        }
+    }
 }
 
 /// What a process has in memory, of what it shares its share, in MiB.

@@ -2,13 +2,15 @@
 //! to run it. Measures, and decides nothing for the library.
 //!
 //! `options` what is asked for · `plan` the cases in their order · `works` what is measured · `systems` who is measured ·
-//! `pressure` more than can be followed · `fleet`, `apart` nodes in this process, and in their own · `machine` counters · `report` the page
+//! `pressure` more than can be followed · `fleet`, `apart` nodes in this process, and in their own · `zones` far links ·
+//! `machine` counters · `measures`, `report` the page
 
 #![expect(clippy::disallowed_methods, reason = "it measures real time")]
 
 mod apart;
 mod fleet;
 mod machine;
+mod measures;
 mod options;
 mod plan;
 mod pressure;
@@ -16,6 +18,7 @@ mod report;
 mod systems;
 mod table;
 mod works;
+mod zones;
 
 use std::process::ExitCode;
 

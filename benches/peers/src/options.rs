@@ -2,16 +2,21 @@
 
 use std::path::PathBuf;
 
-use crate::{Failure, systems::System, works::Work};
+use crate::{
+    Failure,
+    systems::{Product, System},
+    works::Work,
+};
 
 pub const HELP: &str = "\
 Runs the same work on phalanx and on what its users would pick instead, in turn.
 
-  --quick             one round of what matters most, in about ten minutes
-  --table             only the cases of the published table, as with --quick, in about nine minutes a round
-  --systems A,B       of: phalanx, chitchat, memberlist, memberlist-quic, serf, foca; all but phalanx and serf also
-                      with -aligned: with the settings of phalanx, not their own. Default: all
-  --work A,B          of: start, update, idle, crash, freeze, overload, join, repair, rate. Default: all
+  --quick             one round of what matters most
+  --table             only the cases of the published table, as with --quick, in about twelve minutes a round
+  --systems A,B       of: phalanx, phalanx-map, phalanx-provider, bare-quinn, iroh-gossip, phalanx-agent, nats, serf,
+                      chitchat, memberlist, memberlist-quic, foca; the last four also with -aligned: with the settings
+                      of phalanx, not their own. Default: all
+  --work A,B          of: start, update, zones, idle, crash, freeze, overload, join, repair, rate. Default: all
   --nodes A,B         how many nodes; at least 4. Default: 8,32,64,128
   --rounds N          how often everything is done. Default: 2
   --keys A,B          how many keys a newcomer is given. Default: 100000,1000000
@@ -71,9 +76,13 @@ impl Options {
     }
 }
 
-/// Those with settings like ours, and Serf, which has no such settings.
+/// Whether the published tables have a system: with settings like ours, if it has such settings.
 fn is_quick(system: System) -> bool {
-    system.aligned || system.name() == "serf"
+    match system.product {
+        Product::MemberlistQuic => false,
+        Product::Chitchat | Product::Memberlist | Product::Foca => system.aligned,
+        _ => true,
+    }
 }
 
 fn at_least(least: usize) -> impl Fn(&str) -> Option<usize> {

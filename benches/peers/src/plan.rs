@@ -8,10 +8,11 @@ use std::{
 
 use crate::{
     Failure, fleet, machine,
+    measures::SERVERS,
     options::Options,
     report::{Figure, Results},
-    systems::{self, Product},
-    works::{Case, Work, rate},
+    systems::{self, System},
+    works::{Case, Work, rate, updates},
 };
 
 /// False deaths are looked for at this size, or at the smallest that was asked for.
@@ -40,14 +41,16 @@ fn cases(options: &Options, has_network: bool) -> Vec<Case> {
         ));
     }
     jobs.extend(options.keys.iter().map(|keys| (vec![Work::Join], *keys)));
+    jobs.push((vec![Work::Zones], updates::NODES_IN_ZONES));
     jobs.push((vec![Work::Repair], 2));
     jobs.push((vec![Work::Rate], rate::NODES));
     let mut cases = Vec::new();
     for (works, size) in jobs {
         let works: Vec<_> = works.into_iter().filter(chosen).collect();
         for &system in &options.systems {
-            let can = |work: &Work| system.cannot(*work).is_none() && (has_network || *work != Work::Repair);
-            let works: Vec<_> = works.iter().copied().filter(can).collect();
+            let works: Vec<_> =
+                works.iter().copied().filter(|work| can_do(system, *work, has_network)).collect();
+            let size = if options.only_table && system.is_server() { size.min(SERVERS) } else { size };
             if !works.is_empty() {
                 cases.push(Case { system, works, size, quick: options.quick, has_network });
             }
@@ -56,12 +59,18 @@ fn cases(options: &Options, has_network: bool) -> Vec<Case> {
     cases
 }
 
+fn can_do(system: System, work: Work, has_network: bool) -> bool {
+    let needs_network = matches!(work, Work::Repair | Work::Zones);
+    system.is_measured_at(work) && system.cannot(work).is_none() && (has_network || !needs_network)
+}
+
 /// How long a case usually takes, and the longest it may. Seconds, roughly: only the second is held to.
 fn spans(case: &Case) -> (u64, u64) {
     let quick = |quick, whole| if case.quick { quick } else { whole };
     let one = |work: &Work| match work {
         Work::Start => (5, 90),
         Work::Update => (8, 12),
+        Work::Zones => (32, 200),
         Work::Idle => quick((32, 40), (47, 55)),
         Work::Crash => quick((25, 150), (45, 170)),
         Work::Freeze => (20, 90),
@@ -76,10 +85,7 @@ fn spans(case: &Case) -> (u64, u64) {
 
 /// Runs everything that was asked for, and writes what there is after each round.
 pub fn run(options: &mut Options) -> Result<(), Failure> {
-    let serf = systems::serf_version();
-    if serf.is_none() {
-        options.systems.retain(|system| system.product != Product::Serf);
-    }
+    let missing = options.systems.extract_if(.., |system| !systems::is_installed(*system)).collect();
     let apart = machine::apart();
     let cases = cases(options, apart.is_some());
     let minutes = options.rounds as u64 * cases.iter().map(|case| spans(case).0).sum::<u64>() / 60;
@@ -90,7 +96,7 @@ pub fn run(options: &mut Options) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    let mut results = Results::new(options, serf.as_deref(), apart.is_some());
+    let mut results = Results::new(options, missing, apart.is_some());
     for round in 1..=options.rounds {
         let are_together =
             |one: &Case, next: &Case| options.only_table && mostly_waits(one) && one.works == next.works;

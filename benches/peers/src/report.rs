@@ -1,12 +1,12 @@
-//! What was measured, as a page: one table with the ratios first, and the same as CSV. Knows what each figure
-//! means, and not how it was come by.
+//! What was measured, as a page: tables with the ratios first, and the same as CSV.
 
 use std::{cmp::Ordering, collections::BTreeMap, fmt::Write as _, fs, path::Path};
 
 use crate::{
     Failure, machine,
+    measures::{Better, COMPARISONS, Comparison, MEASURES},
     options::Options,
-    systems::System,
+    systems::{self, System},
     table::{self, Table},
     works::Work,
 };
@@ -14,62 +14,6 @@ use crate::{
 /// Between these the page belongs to this program; what stands around them stays.
 const BEGIN: &str = "<!-- written by benches/peers: begin -->";
 const END: &str = "<!-- written by benches/peers: end -->";
-
-/// The measures and sizes that the page shows. The terminal and the CSV file get all of them.
-const HEADLINES: [(&str, usize); 13] = [
-    ("update-p50", 64),
-    ("rate", 8),
-    ("join", 1_000_000),
-    ("join-processor", 1_000_000),
-    ("join-memory", 1_000_000),
-    ("repair", 100),
-    ("crash", 32),
-    ("freeze-3", 32),
-    ("start", 128),
-    ("start-update-p50", 128),
-    ("idle-processor", 64),
-    ("idle-memory", 64),
-    ("idle-bytes", 64),
-];
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Better {
-    Less,
-    More,
-    /// Each is one too many: the worst round counts, and no ratio is made of it.
-    None,
-}
-
-/// What the table says, in order: a row for each size (`{}`) at which it was measured.
-const MEASURES: [(&str, Better, &str); 23] = [
-    ("update-p50", Better::Less, "An update is at all {} nodes: median, ms"),
-    ("update-p90", Better::Less, "An update is at all {} nodes: 90 of 100, ms"),
-    ("update-max", Better::Less, "An update is at all {} nodes: slowest of 50, ms"),
-    ("update-late", Better::None, "Of 50 updates, not at all {} nodes within 5 s"),
-    ("rate", Better::More, "Updates a second from one node to {} others, none lost"),
-    ("join", Better::Less, "A newcomer has {} keys, s"),
-    ("join-bytes", Better::Less, "… sent for {} keys, MB"),
-    ("join-processor", Better::Less, "… processor time of both for {} keys, s"),
-    ("join-memory", Better::Less, "… its memory with {} keys, MiB"),
-    ("join-peak", Better::Less, "… the most it had meanwhile, {} keys, MiB"),
-    ("repair", Better::Less, "Two nodes compare 100,000 keys of which {} differ, kB"),
-    ("crash", Better::Less, "One of {} nodes is killed: all others know, median, s"),
-    ("crash-max", Better::Less, "One of {} nodes is killed: all others know, slowest, s"),
-    ("freeze-1", Better::None, "One of {} nodes stands still for 1 s: taken for dead though alive"),
-    ("freeze-3", Better::None, "One of {} nodes stands still for 3 s: taken for dead though alive"),
-    (
-        "overload",
-        Better::None,
-        "{} nodes, twice as many busy loops as processors: taken for dead though alive",
-    ),
-    ("start", Better::Less, "{} nodes start at once: all see all, ms"),
-    ("start-update-p50", Better::Less, "… an update of the next second is at all {}: median, ms"),
-    ("start-update-max", Better::Less, "… an update of the next second is at all {}: slowest of 10, ms"),
-    ("idle-processor", Better::Less, "Idle, {} nodes: processor time of each, ms/s"),
-    ("idle-memory", Better::Less, "Idle, {} nodes: memory of each, MiB"),
-    ("idle-bytes", Better::Less, "Idle, {} nodes: sent by each, B/s"),
-    ("idle-packets", Better::Less, "Idle, {} nodes: packets of each, 1/s"),
-];
 
 /// A number, or that it would have been greater than this limit.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -102,33 +46,34 @@ pub struct Results {
     pub faults: Vec<String>,
     about: String,
     has_network: bool,
-    has_serf: bool,
+    /// The systems whose programs are not installed.
+    missing: Vec<System>,
 }
 
 /// The figures of one row of the table.
 type Row = BTreeMap<System, Figure>;
 
 impl Results {
-    pub fn new(options: &Options, serf: Option<&str>, has_network: bool) -> Self {
+    pub fn new(options: &Options, missing: Vec<System>, has_network: bool) -> Self {
         let locked = |name: &str| {
             let mark = format!("name = \"{name}\"\nversion = \"");
             let version =
                 include_str!("../Cargo.lock").split(&mark).nth(1).and_then(|rest| rest.split('"').next());
             format!("`{name}` {}", version.unwrap_or("?"))
         };
-        let peers = ["chitchat", "memberlist", "foca"].map(locked).join(", ");
+        let crates = ["iroh-gossip", "chitchat", "memberlist", "foca"].map(locked);
+        let peers = crates.into_iter().chain(systems::program_versions()).collect::<Vec<_>>().join(", ");
         let about = format!(
             "{}, by\n\n```sh\ncargo run --release --manifest-path benches/peers/Cargo.toml -- {}\n```\n\non {}, with \
-             {peers}, `serf` {}; {}.",
+             {peers}; {}.",
             machine::said("date", &["-u", "+%-d %B %Y"]),
             options.words.join(" "),
             machine::described(),
-            serf.unwrap_or("not installed"),
             machine::said("rustc", &["--version"]).split(" (").next().unwrap_or_default(),
         );
         let (systems, works) = (options.systems.clone(), options.works.clone());
         let (rows, faults) = (Vec::new(), Vec::new());
-        Self { systems, works, rows, faults, about, has_network, has_serf: serf.is_some() }
+        Self { systems, works, rows, faults, about, has_network, missing }
     }
 
     pub fn add(&mut self, round: usize, system: System, measure: &str, size: usize, figure: Figure) {
@@ -137,9 +82,9 @@ impl Results {
 
     /// Writes the page and the numbers, and shows the table.
     pub fn write(&self, out: &Path) -> Result<(), Failure> {
-        println!("{}", self.table(|_, _| true));
-        let table = self.table(|measure, size| HEADLINES.iter().any(|row| row.0 == measure && row.1 == size));
-        let section = format!("{BEGIN}\n\nMeasured on {}\n\n{table}\n{}\n{END}", self.about, self.notes());
+        println!("{}", self.tables(&COMPARISONS.map(|of| Comparison { has_row: |_, _| true, ..of })));
+        let tables = self.tables(&COMPARISONS);
+        let section = format!("{BEGIN}\n\nMeasured on {}\n\n{tables}\n{}\n{END}", self.about, self.notes());
         let path = out.join("choosing.md");
         let page = fs::read_to_string(&path).unwrap_or_else(|_| format!("# Performance\n\n{BEGIN}{END}\n"));
         let (before, rest) = page.split_once(BEGIN).ok_or(format!("{}: no {BEGIN}", path.display()))?;
@@ -169,23 +114,32 @@ impl Results {
         all.into_iter().map(|(size, systems)| (size, row(systems))).collect()
     }
 
-    fn table(&self, is_shown: fn(&str, usize) -> bool) -> String {
-        let names = self.systems.iter().map(|system| system.name());
+    fn tables(&self, comparisons: &[Comparison]) -> String {
+        let tables: Vec<_> =
+            comparisons.iter().map(|of| format!("### {}\n\n{}", of.title, self.table(of))).collect();
+        tables.join("\n")
+    }
+
+    fn table(&self, comparison: &Comparison) -> String {
+        let mut systems = self.systems.clone();
+        systems.retain(|system| system.product == comparison.ours || (comparison.has_column)(*system));
+        let names = systems.iter().map(|system| system.name());
         let head: Vec<String> = [String::new(), "ahead by".into()].into_iter().chain(names).collect();
         let mut table = Table::new(&head.iter().map(String::as_str).collect::<Vec<_>>());
-        let security = self.systems.iter().map(|system| system.security().to_owned());
+        let security = systems.iter().map(|system| system.security().to_owned());
         table.row(
             ["Who may take part, and encryption".into(), String::new()].into_iter().chain(security).collect(),
         );
-        for (measure, better, says) in MEASURES {
-            for (size, row) in self.measured(measure, better) {
-                if !is_shown(measure, size) {
+        for &(measure, better, says) in MEASURES {
+            for (size, mut row) in self.measured(measure, better) {
+                row.retain(|system, _| systems.contains(system));
+                if row.is_empty() || !(comparison.has_row)(measure, size) {
                     continue;
                 }
                 let best = best_peer(&row, better);
-                let ahead = best.and_then(|best| ahead(&row, best, better)).unwrap_or_default();
+                let ahead = best.and_then(|best| ahead(&row, comparison, best, better)).unwrap_or_default();
                 let mut cells = vec![says.replace("{}", &grouped(&size.to_string())), ahead];
-                cells.extend(self.systems.iter().map(|system| match row.get(system) {
+                cells.extend(systems.iter().map(|system| match row.get(system) {
                     Some(figure) if best == Some(*system) => format!("**{}**", figure.shown()),
                     Some(figure) => figure.shown(),
                     None if self.cannot(*system, measure).is_some() => "–".into(),
@@ -218,11 +172,11 @@ impl Results {
         }
         if !self.has_network {
             say(
-                "Bytes and packets are left out, and what needs a cut: the system allowed no network of its own.",
+                "Bytes and packets are left out, and what needs a cut or zones: the system allowed no network of its own.",
             );
         }
-        if !self.has_serf {
-            say("`serf` is left out: it is not installed.");
+        for system in &self.missing {
+            say(&format!("`{}` is left out: its program is missing.", system.name()));
         }
         for fault in &self.faults {
             say(&format!("Not finished: {fault}."));
@@ -237,7 +191,7 @@ fn median(sorted: &[Figure]) -> Figure {
 }
 
 fn best_peer(row: &Row, better: Better) -> Option<System> {
-    let peers = row.iter().filter(|(system, figure)| !system.is_ours() && !figure.beyond);
+    let peers = row.iter().filter(|(system, figure)| system.is_peer() && !figure.beyond);
     let best = match better {
         Better::Less => peers.min_by(|one, other| one.1.order(other.1)),
         Better::More => peers.max_by(|one, other| one.1.order(other.1)),
@@ -246,8 +200,8 @@ fn best_peer(row: &Row, better: Better) -> Option<System> {
     best.map(|(system, _)| *system)
 }
 
-fn ahead(row: &Row, best: System, better: Better) -> Option<String> {
-    let ours = row.iter().find(|(system, _)| system.is_ours()).map(|(_, figure)| figure)?;
+fn ahead(row: &Row, comparison: &Comparison, best: System, better: Better) -> Option<String> {
+    let ours = row.iter().find(|(system, _)| system.product == comparison.ours).map(|(_, figure)| figure)?;
     let (ours, theirs) = (ours.value, row.get(&best)?.value);
     let times = if better == Better::More { ours / theirs } else { theirs / ours };
     let said = if times < 1.0 {

@@ -87,14 +87,6 @@ impl Node for Started {
             self.orders.blocking_send(data).expect("its driver runs as long as it does");
         }
     }
-
-    fn load(&self, _: Range<u64>, _: u64) {
-        unreachable!("foca keeps no state, and is not asked to: `System::cannot`");
-    }
-
-    fn holds(&self) -> usize {
-        0
-    }
 }
 
 /// Who a member is. One that was declared dead comes back in another life.

@@ -1,11 +1,17 @@
 //! The systems that are compared, behind one small trait. Here: which there are, how a node of one is asked for, and
 //! what it tells. No rule of any of them.
 
+mod agent;
+mod bare_quinn;
+mod catalogue;
 mod chitchat;
 mod foca;
+mod iroh;
 mod memberlist;
+mod nats;
 mod phalanx;
 mod serf;
+mod server;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -16,95 +22,14 @@ use std::{
         atomic::{AtomicU64, Ordering::Relaxed},
         mpsc::Sender,
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use crate::{Failure, works::Work};
+pub use self::catalogue::{Product, System};
+use crate::{Failure, zones};
 
-/// What can be bought in place of what.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Product {
-    Phalanx,
-    Chitchat,
-    Memberlist,
-    MemberlistQuic,
-    Serf,
-    Foca,
-}
-
-/// A product with its settings: its own for a local network, or as close to those of `phalanx` as it can be set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct System {
-    pub product: Product,
-    pub aligned: bool,
-}
-
-impl System {
-    /// `phalanx` first. Its defaults are what the others are aligned to; an agent of Serf has no finer setting than a
-    /// profile.
-    pub const ALL: [Self; 10] = [
-        Self { product: Product::Phalanx, aligned: true },
-        Self { product: Product::Chitchat, aligned: false },
-        Self { product: Product::Chitchat, aligned: true },
-        Self { product: Product::Memberlist, aligned: false },
-        Self { product: Product::Memberlist, aligned: true },
-        Self { product: Product::MemberlistQuic, aligned: false },
-        Self { product: Product::MemberlistQuic, aligned: true },
-        Self { product: Product::Serf, aligned: false },
-        Self { product: Product::Foca, aligned: false },
-        Self { product: Product::Foca, aligned: true },
-    ];
-
-    pub fn is_ours(self) -> bool {
-        self.product == Product::Phalanx
-    }
-
-    pub fn name(self) -> String {
-        let product = match self.product {
-            Product::Phalanx => return "phalanx".into(),
-            Product::Chitchat => "chitchat",
-            Product::Memberlist => "memberlist",
-            Product::MemberlistQuic => "memberlist-quic",
-            Product::Serf => "serf",
-            Product::Foca => "foca",
-        };
-        format!("{product}{}", if self.aligned { "-aligned" } else { "" })
-    }
-
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|system| system.name() == name)
-    }
-
-    /// Who may take part, and what a listener on the network sees.
-    pub fn security(self) -> &'static str {
-        match self.product {
-            Product::Phalanx | Product::MemberlistQuic => "a certificate each, TLS 1.3",
-            Product::Memberlist | Product::Serf => "one shared key, AES",
-            Product::Chitchat | Product::Foca => "anybody, in clear",
-        }
-    }
-
-    /// Why it cannot do some work; `None` if it can.
-    pub fn cannot(self, work: Work) -> Option<&'static str> {
-        match (self.product, work) {
-            (Product::Serf, Work::Join | Work::Repair) => {
-                Some("`serf` keeps no state to hand over: events of at most 512 bytes, and tags")
-            }
-            (Product::Foca, Work::Join | Work::Repair) => {
-                Some("`foca` keeps no state to hand over: it carries what the program gives it a few times")
-            }
-            _ => None,
-        }
-    }
-
-    /// How often it tells what is new, where that waits for a tick.
-    pub fn gossip_interval(self) -> Duration {
-        match self.product {
-            Product::Chitchat if !self.aligned => Duration::from_secs(1),
-            _ => Duration::from_millis(200),
-        }
-    }
-}
+/// The length of a key, in bytes.
+const KEY_LEN: usize = 16;
 
 /// A node that is to be started.
 #[derive(Clone, Debug)]
@@ -120,6 +45,8 @@ pub struct Setup {
     /// Nothing is to be sent but what compares state; that once a second, where it has a setting.
     pub quiet: bool,
     pub listens: Listens,
+    /// The nodes are dealt out to the zones in turn.
+    pub has_zones: bool,
 }
 
 /// How much of the updates that a node receives is told.
@@ -139,13 +66,21 @@ impl Setup {
     }
 
     pub fn address(&self) -> SocketAddr {
-        let number = u16::try_from(self.number).expect("a thousand nodes at most");
-        (Ipv4Addr::LOCALHOST, self.port + number).into()
+        self.address_of(self.number)
+    }
+
+    pub fn address_of(&self, number: usize) -> SocketAddr {
+        let host = if self.has_zones { zones::host(number % zones::COUNT) } else { Ipv4Addr::LOCALHOST };
+        (host, self.port + u16::try_from(number).expect("a thousand nodes at most")).into()
+    }
+
+    pub fn zone(&self) -> Option<String> {
+        self.has_zones.then(|| format!("z{}", self.number % zones::COUNT))
     }
 
     /// Whom it joins: the first node, unless it is that one.
     pub fn seed(&self) -> Option<SocketAddr> {
-        (self.number > 0).then(|| (Ipv4Addr::LOCALHOST, self.port).into())
+        (self.number > 0).then(|| self.address_of(0))
     }
 }
 
@@ -166,10 +101,14 @@ pub trait Node: Send + Sync {
     fn write(&self, updates: Range<u64>);
 
     /// Has these in its state, changed so many times; whoever compares state with it is to find them.
-    fn load(&self, updates: Range<u64>, changed: u64);
+    fn load(&self, _updates: Range<u64>, _changed: u64) {
+        unreachable!("only nodes of this process that keep state are loaded");
+    }
 
     /// How many updates it holds, whoever wrote them.
-    fn holds(&self) -> usize;
+    fn holds(&self) -> usize {
+        0
+    }
 
     /// The process that is this node and nothing else.
     fn process(&self) -> Option<u32> {
@@ -218,6 +157,13 @@ impl Ear {
         }
     }
 
+    /// Notes the update whose key begins a message.
+    pub fn message(&self, message: &[u8]) {
+        if let Some(Ok(key)) = message.get(..KEY_LEN).map(str::from_utf8) {
+            self.update(key);
+        }
+    }
+
     pub fn death(&self, name: &str) {
         if let Some(number) = number_of(name) {
             self.tell(News::Death(number), Instant::now());
@@ -233,9 +179,13 @@ impl Ear {
     }
 }
 
-/// A key of 16 bytes.
 pub fn key(update: u64) -> String {
-    format!("{update:016x}")
+    format!("{update:0KEY_LEN$x}")
+}
+
+/// An update for a system that has messages and no keys.
+fn message(update: u64) -> String {
+    key(update) + &value(update, 0)
 }
 
 /// A value of 32 bytes that compresses no better than letters at random do.
@@ -260,7 +210,11 @@ pub fn value(update: u64, changed: u64) -> String {
 /// Makes what the nodes of a cluster prove themselves with.
 pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure> {
     match system.product {
-        Product::Phalanx => phalanx::prepare(home, nodes),
+        Product::Phalanx | Product::PhalanxMap | Product::PhalanxProvider | Product::PhalanxAgent => {
+            phalanx::prepare(home, nodes)
+        }
+        Product::BareQuinn => bare_quinn::prepare(home),
+        Product::Nats => nats::prepare(home),
         Product::MemberlistQuic => memberlist::certificates::prepare(home, nodes),
         _ => Ok(()),
     }
@@ -269,7 +223,13 @@ pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure>
 /// Starts a node. A library's runs on the present runtime.
 pub async fn start(setup: Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
     match setup.system.product {
-        Product::Phalanx => phalanx::start(&setup, ear).await,
+        Product::Phalanx | Product::PhalanxMap | Product::PhalanxProvider => {
+            phalanx::start(&setup, ear).await
+        }
+        Product::PhalanxAgent => agent::start(&setup, ear).await,
+        Product::BareQuinn => bare_quinn::start(&setup, ear),
+        Product::Iroh => iroh::start(&setup, ear).await,
+        Product::Nats => nats::start(&setup, ear).await,
         Product::Chitchat => chitchat::start(&setup, ear).await,
         Product::Memberlist => memberlist::start_over_tcp(&setup, ear).await,
         Product::MemberlistQuic => memberlist::start_over_quic(&setup, ear).await,
@@ -278,7 +238,18 @@ pub async fn start(setup: Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
     }
 }
 
-/// What `serf version` says, if it is installed.
-pub fn serf_version() -> Option<String> {
-    serf::version()
+/// Whether the program that a system needs is there.
+pub fn is_installed(system: System) -> bool {
+    match system.product {
+        Product::PhalanxAgent => agent::program().is_some(),
+        Product::Nats => nats::version().is_some(),
+        Product::Serf => serf::version().is_some(),
+        _ => true,
+    }
+}
+
+/// The names and versions of the installed peers that are programs.
+pub fn program_versions() -> impl Iterator<Item = String> {
+    let versions = [("serf", serf::version()), ("nats-server", nats::version())];
+    versions.into_iter().filter_map(|(name, version)| Some(format!("`{name}` {}", version?)))
 }

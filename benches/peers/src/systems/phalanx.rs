@@ -2,10 +2,14 @@
 
 use std::{fs, ops::Range, path::Path, sync::Arc, time::Duration};
 
-use phalanx::{Applied, Authority, Cluster, Config, NodeId, StateProvider, StateType, SyncableState, Value};
+use futures_util::StreamExt as _;
+use phalanx::{
+    Applied, Authority, Cluster, Config, Map, NodeId, StateChange, StateProvider, StateStream, StateType,
+    SyncableState, Value,
+};
 use tokio::runtime::Handle;
 
-use super::{Ear, Listens, Node, Setup, key, name, value};
+use super::{Ear, Listens, Node, Product, Setup, key, name, value};
 use crate::Failure;
 
 const OF: &str = "updates";
@@ -31,6 +35,7 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     config.bind_address = setup.address().ip();
     config.bind_port = setup.address().port();
     config.seeds = setup.seed().iter().map(ToString::to_string).collect();
+    config.zone = setup.zone();
     let dir = setup.home.join(setup.name());
     config.tls.ca = Some(dir.join("ca.pem"));
     config.tls.cert = Some(dir.join("cert.pem"));
@@ -42,10 +47,41 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     }
     let cluster = Cluster::new(config)?;
     if setup.listens != Listens::Not {
-        cluster.register_provider(Arc::new(Listener(ear)))?;
+        listen(&cluster, setup, ear)?;
     }
     cluster.start().await?;
     Ok(Box::new(Started { cluster, runtime: Handle::current() }))
+}
+
+/// Passes updates and deaths to `ear`. Timed updates are read by a task, as those of `iroh-gossip` are.
+fn listen(cluster: &Cluster, setup: &Setup, ear: Ear) -> Result<(), Failure> {
+    let product = setup.system.product;
+    if product == Product::PhalanxProvider || setup.listens == Listens::Counts {
+        cluster.register_provider(Arc::new(Listener { of: OF, ear }))?;
+        return Ok(());
+    }
+    cluster.register_provider(Arc::new(Listener { of: "unwritten", ear: ear.clone() }))?; // for the deaths
+    if product == Product::PhalanxMap {
+        tokio::spawn(read_map(cluster.map(OF)?, ear));
+    } else {
+        tokio::spawn(read_watch(cluster.watch(&OF.into()), ear));
+    }
+    Ok(())
+}
+
+async fn read_map(map: Map<String>, ear: Ear) {
+    let mut changes = map.changes();
+    while let Some((key, _)) = changes.next().await {
+        ear.update(&key);
+    }
+}
+
+async fn read_watch(mut changes: StateStream, ear: Ear) {
+    while let Some(change) = changes.next().await {
+        if let StateChange::Put { new, .. } = change {
+            ear.update(&new.key);
+        }
+    }
 }
 
 struct Started {
@@ -94,11 +130,14 @@ impl Node for Started {
 }
 
 /// A program that takes part: it is handed what others wrote.
-struct Listener(Ear);
+struct Listener {
+    of: &'static str,
+    ear: Ear,
+}
 
 impl StateProvider for Listener {
     fn provider_type(&self) -> StateType {
-        OF.into()
+        self.of.into()
     }
 
     fn sync_state(&self) -> Vec<SyncableState> {
@@ -107,12 +146,12 @@ impl StateProvider for Listener {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for record in &states {
-            self.0.update(&record.key);
+            self.ear.update(&record.key);
         }
         Applied { applied: states.len(), ..Applied::default() }
     }
 
     fn on_node_failure(&self, node: &NodeId) {
-        self.0.death(node.as_str());
+        self.ear.death(node.as_str());
     }
 }

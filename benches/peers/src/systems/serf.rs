@@ -5,21 +5,23 @@ use std::{
     io::{BufReader, Write as _},
     net::{TcpStream, ToSocketAddrs},
     ops::Range,
-    process::{Child, Command, Stdio},
+    process::Command,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{Ear, Node, Setup, key, value};
+use super::{
+    Ear, Node, Setup, key,
+    server::{ServerProcess, when_open},
+    value,
+};
 use crate::Failure;
 
 /// 32 bytes in base64.
 const KEY: &str = "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=";
 /// An agent's RPC has the port of its node and this.
 const RPC: u16 = 250;
-const LIMIT: Duration = Duration::from_secs(20);
 
 /// What the installed agent says of itself, in one line.
 pub(super) fn version() -> Option<String> {
@@ -38,15 +40,8 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
         format!("-rpc-addr={}:{}", rpc.0, rpc.1),
     ]);
     agent.args(setup.seed().map(|seed| format!("-join={seed}")));
-    let agent = Agent(agent.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
-    let begun = Instant::now();
-    let orders = loop {
-        match Link::open(rpc) {
-            Ok(link) => break link,
-            Err(error) if begun.elapsed() > LIMIT => return Err(error),
-            Err(_) => tokio::time::sleep(Duration::from_millis(2)).await,
-        }
-    };
+    let agent = ServerProcess::spawn(&mut agent)?;
+    let orders = when_open(|| Link::open(rpc)).await?;
     let mut news = Link::open(rpc)?;
     news.order("stream", &rmp_serde::to_vec_named(&Stream { kind: "*" })?)?;
     std::thread::spawn(move || {
@@ -61,18 +56,8 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     Ok(Box::new(Started { agent, orders: Mutex::new(orders) }))
 }
 
-/// A process that ends with its handle.
-struct Agent(Child);
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 struct Started {
-    agent: Agent,
+    agent: ServerProcess,
     orders: Mutex<Link>,
 }
 
@@ -105,16 +90,8 @@ impl Node for Started {
         }
     }
 
-    fn load(&self, _: Range<u64>, _: u64) {
-        unreachable!("an agent keeps no state, and is not asked to: `System::cannot`");
-    }
-
-    fn holds(&self) -> usize {
-        0
-    }
-
     fn process(&self) -> Option<u32> {
-        Some(self.agent.0.id())
+        Some(self.agent.id())
     }
 }
 

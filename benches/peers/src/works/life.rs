@@ -2,28 +2,26 @@
 //! and the machine has too much to do.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
 
-use super::{Case, Work, tell, tell_within};
+use super::{
+    Case, Work, millis,
+    series::{LATE, Series},
+    tell, tell_within, updates,
+};
 use crate::{
     Failure,
     fleet::{Fleet, Shape},
-    machine::{self, Carried, Overload},
-    systems::{Listens, News, Told},
+    machine::{self, Carried, Overload, Usage},
+    systems::{Listens, News},
     table,
 };
 
-const UPDATES: u64 = 50;
 const FIRST_UPDATES: u64 = 10;
-/// Between two updates: no part of any interval, so that they meet a tick at every phase.
-const APART: Duration = Duration::from_millis(97);
-/// An update that is not everywhere by then waits for a comparison of everything.
-const LATE: Duration = Duration::from_secs(5);
-const START_LIMIT: Duration = Duration::from_secs(60);
 const CRASH_LIMIT: Duration = Duration::from_secs(60);
 /// The time allowed for each kill and restart, on average.
 const KILL_EVERY: Duration = Duration::from_secs(5);
@@ -35,9 +33,12 @@ const REJOINED: Duration = Duration::from_secs(4);
 pub(super) fn start(case: &Case) -> Result<(), Failure> {
     let shape = Shape { nodes: case.size, apart: 0, at_once: true, quiet: false, listens: Listens::Tells };
     let fleet = Fleet::start(case.system, shape)?;
-    fleet.until_all_see(case.size, START_LIMIT);
-    tell_within("start", case.size, millis(fleet.begun.elapsed()), millis(START_LIMIT));
-    let times = time_updates(&fleet, case.size, FIRST_UPDATES);
+    let limit = Duration::from_secs(if case.quick { 15 } else { 60 });
+    fleet.until_all_see(case.size, limit);
+    tell_within("start", case.size, millis(fleet.begun.elapsed()), millis(limit));
+    let mut series = Series::new(&fleet, case.size);
+    series.write(0..FIRST_UPDATES, updates::APART);
+    let times = series.finish();
     for (measure, percent) in [("start-update-p50", 50.0), ("start-update-max", 100.0)] {
         tell_within(measure, case.size, table::percentile(&times, percent), millis(LATE));
     }
@@ -54,7 +55,7 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
     // Connections are made and detectors learn what is usual.
     fleet.rest(Duration::from_secs(if case.quick { 5 } else { 12 }));
     if case.does(Work::Update) {
-        updates(&fleet, case.size);
+        updates::on_loopback(&fleet, case)?;
     }
     if case.does(Work::Idle) {
         // For half a minute pings carry news of who has joined, which is not what standing by costs.
@@ -75,84 +76,17 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
     Ok(())
 }
 
-fn updates(fleet: &Fleet, size: usize) {
-    let times = time_updates(fleet, size, UPDATES);
-    for (measure, percent) in [("update-p50", 50.0), ("update-p90", 90.0), ("update-max", 100.0)] {
-        tell_within(measure, size, table::percentile(&times, percent), millis(LATE));
-    }
-    let late = times.iter().filter(|time| **time >= millis(LATE)).count();
-    tell("update-late", size, late as f64);
-}
-
-/// Lets nodes write small updates in turn. Returns the sorted milliseconds until each was at all.
-fn time_updates(fleet: &Fleet, size: usize, count: u64) -> Vec<f64> {
-    let here = fleet.nodes.iter().filter(|node| node.process().is_none()).count();
-    let writers = if here == 0 { fleet.nodes.len() } else { here };
-    let mut round = Round { written: Vec::new(), arrived: BTreeMap::new() };
-    for update in 0..count {
-        let by = round.written.len() % writers;
-        round.written.push((by, Instant::now()));
-        fleet.nodes[by].write(update..update + 1);
-        // Arrivals carry their time. A thread that woke for each would take processors from the nodes.
-        std::thread::sleep(APART);
-        fleet.listen(Duration::ZERO, |told| {
-            round.hear(told);
-            false
-        });
-    }
-    let all = round.written.len() * (size - 1);
-    let is_complete = |round: &Round| round.arrived.len() == all;
-    if !is_complete(&round) {
-        fleet.listen(LATE, |told| {
-            round.hear(told);
-            is_complete(&round)
-        });
-    }
-    table::sorted((0..count).map(|update| millis(round.took(update, size - 1))).collect())
-}
-
-/// Who wrote each update, and when; and when it came to whom.
-struct Round {
-    written: Vec<(usize, Instant)>,
-    arrived: BTreeMap<(u64, usize), Instant>,
-}
-
-impl Round {
-    fn hear(&mut self, told: &Told) {
-        let News::Update(update) = told.news else { return };
-        let written = usize::try_from(update).ok().and_then(|update| self.written.get(update));
-        if written.is_some_and(|(by, _)| *by != told.by) {
-            self.arrived.entry((update, told.by)).or_insert(told.at);
-        }
-    }
-
-    /// Until it had come to so many others.
-    fn took(&self, update: u64, others: usize) -> Duration {
-        let Some((_, written)) = usize::try_from(update).ok().and_then(|update| self.written.get(update))
-        else {
-            return LATE;
-        };
-        let arrivals: Vec<_> =
-            self.arrived.range((update, 0)..=(update, usize::MAX)).map(|(_, at)| *at).collect();
-        match arrivals.iter().max() {
-            Some(last) if arrivals.len() == others => last.duration_since(*written).min(LATE),
-            _ => LATE,
-        }
-    }
-}
-
 /// What it costs to be there, a node.
 fn idle(fleet: &Fleet, case: &Case, here: usize, memory: f64) -> Result<(), Failure> {
     fleet.rest(Duration::from_secs(2)); // the last update is still on its way
-    let agents: Vec<u32> = fleet.nodes[..here].iter().filter_map(|node| node.process()).collect();
-    let processes = if agents.is_empty() { vec![std::process::id()] } else { agents };
-    let time = |processes: &[u32]| -> Result<Duration, Failure> {
-        processes.iter().map(|process| machine::processor_time(*process)).sum()
-    };
-    let (carried, used, begun) = (Carried::now()?, time(&processes)?, Instant::now());
+    let processes = fleet.processes();
+    let carried = Carried::now()?;
+    let used = Usage::of(&processes)?;
+    let begun = Instant::now();
     fleet.rest(Duration::from_secs(if case.quick { 10 } else { 30 }));
     let span = begun.elapsed().as_secs_f64();
-    let (carried, used) = (Carried::now()?.since(carried), time(&processes)?.saturating_sub(used));
+    let carried = Carried::now()?.since(carried);
+    let used = Usage::of(&processes)?.since(used).time;
     let each = |value: f64, nodes: usize| value / nodes as f64;
     tell("idle-processor", case.size, each(millis(used), here) / span);
     let held = processes.iter().map(|process| machine::memory(*process)).sum::<Result<f64, _>>()?;
@@ -234,8 +168,4 @@ fn buried(fleet: &Fleet, span: Duration) -> BTreeSet<(usize, usize)> {
         false
     });
     deaths
-}
-
-fn millis(span: Duration) -> f64 {
-    span.as_secs_f64() * 1_000.0
 }

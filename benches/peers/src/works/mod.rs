@@ -1,11 +1,14 @@
 //! The works that every system is given, and what is told of each. `life` a cluster from its start to a crash · `state`
-//! what comparing and handing over state costs · `rate` how many updates a second are kept up with.
+//! what comparing and handing over state costs · `rate` how many updates a second are kept up with · `updates`, `series` the
+//! time that an update takes.
 
 mod life;
 pub mod rate;
+mod series;
 mod state;
+pub mod updates;
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, time::Duration};
 
 use crate::{Failure, machine, systems::System};
 
@@ -13,6 +16,7 @@ use crate::{Failure, machine, systems::System};
 pub enum Work {
     Start,
     Update,
+    Zones,
     Idle,
     Crash,
     Freeze,
@@ -23,9 +27,10 @@ pub enum Work {
 }
 
 impl Work {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Start,
         Self::Update,
+        Self::Zones,
         Self::Idle,
         Self::Crash,
         Self::Freeze,
@@ -39,6 +44,7 @@ impl Work {
         match self {
             Self::Start => "start",
             Self::Update => "update",
+            Self::Zones => "zones",
             Self::Idle => "idle",
             Self::Crash => "crash",
             Self::Freeze => "freeze",
@@ -108,6 +114,7 @@ pub fn carry_out(words: &[String]) -> Result<(), Failure> {
     }
     match case.works[..] {
         [Work::Start] => life::start(&case),
+        [Work::Zones] => updates::across_zones(&case),
         [Work::Join] => state::join(&case),
         [Work::Repair] => state::repair(&case),
         [Work::Rate] => rate::rate(&case),
@@ -123,4 +130,8 @@ fn tell(measure: &str, size: usize, value: f64) {
 /// The same for what may take too long: from the limit on, it did.
 fn tell_within(measure: &str, size: usize, value: f64, limit: f64) {
     if value < limit { tell(measure, size, value) } else { println!("{measure} {size} >{limit}") }
+}
+
+fn millis(span: Duration) -> f64 {
+    span.as_secs_f64() * 1_000.0
 }

@@ -14,12 +14,16 @@ const RATES: [u64; 12] = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000
 pub const NODES: usize = 9;
 /// What is due is written in one go so often.
 const TICK: Duration = Duration::from_millis(2);
+/// The most updates in one go, so that a writer which falls behind still notices the end.
+const WRITE_MAX: u64 = 10_000;
 
 /// Looks for the highest rate that is kept up with, each tried on a cluster of its own.
 pub(super) fn rate(case: &Case) -> Result<(), Failure> {
     let (mut kept, mut untried) = (0, 0..RATES.len());
     while !untried.is_empty() {
-        let middle = untried.start + untried.len() / 2;
+        // Most systems that gossip in rounds fail at the lowest rate.
+        let tries_lowest = kept == 0 && case.system.gossips_in_rounds();
+        let middle = if tries_lowest { 0 } else { untried.start + untried.len() / 2 };
         if keeps_up(case, RATES[middle])? {
             kept = RATES[middle];
             untried.start = middle + 1;
@@ -42,7 +46,7 @@ fn keeps_up(case: &Case, rate: u64) -> Result<bool, Failure> {
     let (begun, mut written) = (Instant::now(), 0);
     while written < total && Instant::now() < end {
         let due = (begun.elapsed() + TICK).as_micros() * u128::from(rate) / 1_000_000;
-        let due = u64::try_from(due)?.clamp(written, total);
+        let due = u64::try_from(due)?.clamp(written, total.min(written + WRITE_MAX));
         if due > written {
             fleet.nodes[0].write(written..due);
             written = due;

@@ -15,7 +15,7 @@ const HELD: u64 = 100_000;
 
 /// A node joins one that holds many keys.
 pub(super) fn join(case: &Case) -> Result<(), Failure> {
-    let limit = Duration::from_secs(if case.quick { 30 } else { 150 });
+    let limit = Duration::from_secs(if case.quick { 10 } else { 150 });
     let shape = Shape { nodes: 1, apart: 0, at_once: true, quiet: false, listens: Listens::Not };
     let fleet = Fleet::start(case.system, shape)?;
     fleet.nodes[0].load(0..case.size as u64, 0);

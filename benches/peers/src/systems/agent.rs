@@ -1,0 +1,86 @@
+//! The agent of `phalanx` with its defaults. Clients write and watch through its control socket.
+
+use std::{
+    fs,
+    io::{self, BufRead as _, BufReader, Write as _},
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Mutex,
+};
+
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+
+use super::{
+    Ear, Node, Setup, key,
+    server::{ServerNode, ServerProcess, read_lines, when_open},
+    value,
+};
+use crate::Failure;
+
+/// The program beside this one, if it has been built.
+pub(super) fn program() -> Option<PathBuf> {
+    let path = std::env::current_exe().ok()?.with_file_name("phalanx");
+    path.exists().then_some(path)
+}
+
+pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+    let dir = setup.home.join(setup.name());
+    let path = dir.join("agent.toml");
+    fs::write(&path, config(setup))?;
+    let program = program().ok_or("the agent is not built")?;
+    let process = ServerProcess::spawn(Command::new(program).args(["agent", "--config"]).arg(path))?;
+    let socket = dir.join("sock");
+    let writer = when_open(|| UnixStream::connect(&socket)).await?;
+    let mut answers = writer.try_clone()?;
+    std::thread::spawn(move || io::copy(&mut answers, &mut io::sink())); // it ends with the agent
+    let mut reader = tokio::net::UnixStream::connect(&socket).await?;
+    reader.write_all(line(&json!({ "command": "watch", "state_type": "updates" })).as_bytes()).await?;
+    tokio::spawn(read_lines(reader, move |line| {
+        if let Some((_, from_key)) = line.split_once(r#""key":""#) {
+            ear.message(from_key.as_bytes());
+        }
+    }));
+    Ok(Box::new(ServerNode {
+        process,
+        writer: Mutex::new(Box::new(writer)),
+        request,
+        count_members: Box::new(move || count_members(&socket)),
+    }))
+}
+
+fn config(setup: &Setup) -> String {
+    let host = setup.address().ip();
+    let port = setup.address().port();
+    let seed = setup.address_of(0);
+    let zone = setup.zone().map(|zone| format!("zone = {zone:?}")).unwrap_or_default();
+    format!(
+        r#"[cluster]
+           enabled = true
+           bind-address = "{host}"
+           bind-port = {port}
+           seeds = ["{seed}"]
+           tls = {{ ca = "ca.pem", cert = "cert.pem", key = "key.pem" }}
+           {zone}
+           [agent]
+           socket = "sock""#
+    )
+}
+
+fn line(request: &Value) -> String {
+    format!("{request}\n")
+}
+
+fn request(update: u64) -> String {
+    line(&json!({ "command": "set", "state_type": "updates", "key": key(update), "value": value(update, 0) }))
+}
+
+fn count_members(socket: &Path) -> Result<usize, Failure> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.write_all(line(&json!({ "command": "info" })).as_bytes())?;
+    let mut answer = String::new();
+    BufReader::new(stream).read_line(&mut answer)?;
+    let alive = serde_json::from_str::<Value>(&answer)?["info"]["alive"].take();
+    Ok(serde_json::from_value(alive)?)
+}

@@ -1,0 +1,85 @@
+//! The time and the cost of an update: on loopback, and across three zones with loss or with a node that dies.
+
+use std::{sync::Arc, time::Duration};
+
+use rustix::process::Signal;
+
+use super::{
+    Case, millis,
+    series::{LATE, Series},
+    tell, tell_within,
+};
+use crate::{
+    Failure,
+    fleet::{Fleet, Shape},
+    machine::{self, Carried, Usage},
+    systems::Listens,
+    table,
+    zones::Zones,
+};
+
+const UPDATES: u64 = 50;
+/// The pause between updates divides no interval, so that they meet a tick at every phase.
+pub(super) const APART: Duration = Duration::from_millis(97);
+pub const NODES_IN_ZONES: usize = 30;
+/// The updates in each condition of the zones: enough for a 99th percentile.
+const FAR_UPDATES: u64 = 200;
+const FAR_APART: Duration = Duration::from_millis(37);
+const LOSS_PERCENT: u8 = 2;
+/// The updates that precede the kill. The last of them is still on its way then.
+const BEFORE_KILL: u64 = 10;
+
+pub(super) fn on_loopback(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
+    let size = case.size;
+    let processes = fleet.processes();
+    let used = Usage::of(&processes)?;
+    let carried = Carried::now()?;
+    let mut series = Series::new(fleet, size);
+    series.write(0..UPDATES, APART);
+    let carried = Carried::now()?.since(carried);
+    let used = Usage::of(&processes)?.since(used);
+    let times = series.finish();
+    for (measure, percent) in [("update-p50", 50.0), ("update-p90", 90.0), ("update-max", 100.0)] {
+        tell_within(measure, size, table::percentile(&times, percent), millis(LATE));
+    }
+    tell("update-late", size, times.iter().filter(|time| **time >= millis(LATE)).count() as f64);
+    let deliveries = UPDATES as f64 * fleet.ears.len() as f64;
+    tell("update-processor", size, used.time.as_micros() as f64 / deliveries);
+    if case.system.is_server() {
+        tell("update-wakeups", size, used.wakeups as f64 / deliveries); // a library's nodes share their threads
+    }
+    if case.has_network {
+        tell("update-packets", size, carried.packets / UPDATES as f64 / size as f64);
+    }
+    Ok(())
+}
+
+pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
+    let zones = Arc::new(Zones::new()?);
+    let shape = Shape { nodes: case.size, apart: 1, at_once: false, quiet: false, listens: Listens::Tells };
+    let fleet = Fleet::formed_in(Some(&zones), case.system, shape)?;
+    fleet.rest(Duration::from_secs(5)); // connections are made, and round trips measured
+    let mut first = 0;
+    for (measure, percent) in [("zones", 0), ("zones-loss", LOSS_PERCENT)] {
+        zones.lose(percent);
+        let mut series = Series::new(&fleet, case.size);
+        series.write(first..first + FAR_UPDATES, FAR_APART);
+        report(measure, case.size, &series.finish());
+        first += FAR_UPDATES;
+    }
+    zones.lose(0);
+    let victim = case.size - 1;
+    let mut series = Series::new(&fleet, victim);
+    series.write(first..first + BEFORE_KILL, FAR_APART / 2);
+    machine::signal(fleet.nodes[victim].process().ok_or("the last node has no process")?, Signal::KILL)?;
+    series.write(first + BEFORE_KILL..first + FAR_UPDATES, FAR_APART);
+    report("zones-death", case.size, &series.finish());
+    Ok(())
+}
+
+fn report(measure: &str, size: usize, times: &[f64]) {
+    for percent in [50.0, 99.0] {
+        tell_within(&format!("{measure}-p{percent}"), size, table::percentile(times, percent), millis(LATE));
+    }
+    tell(&format!("{measure}-lost"), size, times.iter().filter(|time| time.is_infinite()).count() as f64);
+}
