@@ -1,7 +1,7 @@
 //! Connects the store, which knows no peers, to the rest of the protocol.
 //!
 //! - `writes`: local writes. `registers`: reads, reports of changes, and which records of dead members stay visible.
-//! - `intake`: records from peers.
+//! - `intake`: records from peers. `path`: the ways in which they arrive.
 //! - `retirement`: when ended epochs are forgotten. `cleanup`: the pace of expiry and of tombstone collection.
 //! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this takes.
