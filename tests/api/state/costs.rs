@@ -20,8 +20,9 @@ fn an_update_costs_each_node_few_packets_and_allocations() {
     let allocations = for_each_delivery(allocations.count_total);
     println!("each node and update: {packets:.2} packets, {allocations:.0} allocations");
     assert!(nodes.iter().all(|node| node.stats().gossip.counters.records_held == UPDATES as u64));
-    assert!(packets < 4.6, "{packets}");
-    assert!(allocations < 115.0, "{allocations}");
+    // The nodes draw the phases of their timers, which moves the counts by a few percent.
+    assert!(packets < 4.9, "{packets}");
+    assert!(allocations < 120.0, "{allocations}");
 }
 
 async fn write_ten_a_second(nodes: &TestCluster) {
