@@ -69,13 +69,13 @@ impl Apart {
     }
 
     pub fn start(&self) -> Result<(), Failure> {
-        self.ask("start", Duration::from_secs(60)).map(drop)
+        self.ask("start", Duration::from_mins(1)).map(drop)
     }
 
     /// Starts it, and waits until it holds so many updates; `None` if it does not within the limit.
     pub fn join(&self, updates: usize, limit: Duration) -> Result<Option<Joined>, Failure> {
         let order = format!("join {updates} {}", limit.as_millis());
-        let answer = self.ask(&order, limit + Duration::from_secs(60))?;
+        let answer = self.ask(&order, limit + Duration::from_mins(1))?;
         if answer == LATE {
             return Ok(None);
         }

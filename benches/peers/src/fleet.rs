@@ -54,7 +54,7 @@ pub struct Fleet {
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 const PORTS: u16 = 1_100;
 /// How long nodes may take to find one another, and to come to rest.
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 /// In clusters beyond this size, each join is followed by this pause for each member. Every member verifies a joiner,
 /// and two cores never catch up if 1,000 nodes join back to back.
 const PACED: (usize, Duration) = (256, Duration::from_micros(600));

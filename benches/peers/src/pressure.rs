@@ -82,6 +82,11 @@ fn write(publisher: &dyn Node, sustained: u64, written: &AtomicU64) {
         let (begun, first) = (Instant::now(), written.load(SeqCst));
         let rate = part * sustained as f64;
         while begun.elapsed() < span {
+            #[expect(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "a small positive number"
+            )]
             let due = first + (begun.elapsed().as_secs_f64() * rate) as u64;
             let done = written.load(SeqCst);
             // At most a tenth of a second's, and the same keys over and over: what is held does not grow.

@@ -24,7 +24,7 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
             initial_interval: gossip_interval * 5,
             ..FailureDetectorConfig::default()
         },
-        marked_for_deletion_grace_period: Duration::from_secs(3_600),
+        marked_for_deletion_grace_period: Duration::from_hours(1),
         catchup_callback: None,
         extra_liveness_predicate: None,
         protocol_version: ProtocolVersion::V1,

@@ -14,10 +14,10 @@ use crate::Failure;
 
 const OF: &str = "updates";
 /// The longest interval there is.
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 /// As many records as one call is given.
 const BATCH: usize = 10_000;
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 
 pub(super) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     let authority = Authority::generate("peers")?;

@@ -22,7 +22,7 @@ use crate::{
 };
 
 const FIRST_UPDATES: u64 = 10;
-const CRASH_LIMIT: Duration = Duration::from_secs(60);
+const CRASH_LIMIT: Duration = Duration::from_mins(1);
 /// The time allowed for each kill and restart, on average.
 const KILL_EVERY: Duration = Duration::from_secs(5);
 const REJOIN_LIMIT: Duration = Duration::from_secs(5);

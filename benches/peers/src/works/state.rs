@@ -54,7 +54,7 @@ pub(super) fn repair(case: &Case) -> Result<(), Failure> {
         }
         ear.heard() >= count
     };
-    if !until_heard(HELD, Duration::from_secs(60)) {
+    if !until_heard(HELD, Duration::from_mins(1)) {
         return Err(format!("{} of {HELD} keys came over", ear.heard()).into());
     }
     fleet.rest(Duration::from_secs(3));
