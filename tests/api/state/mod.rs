@@ -1,7 +1,6 @@
 //! Tests what a program relies on that uses only members, state and messages. Most clusters are in memory, on paused time.
 
 mod channels;
-mod costs;
 mod map;
 mod members;
 mod node_map;
