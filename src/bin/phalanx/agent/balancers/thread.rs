@@ -1,7 +1,7 @@
 //! Gives each driver a thread of its own.
 //!
-//! A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the node's threads that would
-//! delay pings, and the allocator would keep the memory of a poll once for each thread.
+//! A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the agent's workers that would
+//! delay commands, and the allocator would keep the memory of a poll once for each thread.
 
 use tokio::{
     runtime::Builder,
@@ -38,7 +38,7 @@ impl DriverThread {
                 runtime.block_on(life);
                 runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
             }),
-            Err(_) => tokio::spawn(life), // without spare file descriptors it shares the node's threads
+            Err(_) => tokio::spawn(life), // without spare file descriptors it shares the agent's workers
         };
         let _ = prepared.await;
         Self { start, thread }
