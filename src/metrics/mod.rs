@@ -2,7 +2,8 @@
 //!
 //! Install a recorder, then start the node. Recorders for other versions of the facade than 0.25 receive nothing.
 //!
-//! ```
+//! ```standalone_crate
+//! # // The recorder is global, and merged examples can share a process, in which other nodes are named lb-1.
 //! use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 //! use phalanx::{Cluster, Config, NodeId, metrics, certs::Authority};
 //!
