@@ -19,6 +19,8 @@ use crate::agent::clock;
 /// The volatile backends are read this often: a base, and an increment for each of them.
 const VOLATILE: Duration = Duration::from_secs(1);
 const VOLATILE_EACH: Duration = Duration::from_millis(1);
+/// Sticky clients are sent elsewhere this long before `--then-close` ends the connections, so that their last requests finish.
+const SEALS_BEFORE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct DesiredState {
@@ -68,8 +70,7 @@ impl DesiredState {
         let name = &view.name;
         let (address, is_pending) = node.names.of(view);
         let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
-        let is_past_closing = self.follow_closing(view);
-        new.is_closing = is_past_closing && new.is_ordered();
+        self.follow_closing(view, &mut new);
         let is_volatile = new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
         set_member(&mut self.volatile, name, is_volatile);
         set_member(&mut self.unresolved, name, is_pending);
@@ -103,17 +104,19 @@ impl DesiredState {
         self.has_changed |= self.held.get(&view.name) != before.as_ref();
     }
 
-    /// Follows the backend's `--then-close`, and returns whether its time is over.
-    fn follow_closing(&mut self, view: &BackendView) -> bool {
+    /// Follows the backend's `--then-close`, and notes in `desired` which of its times are over.
+    fn follow_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
         let known = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
-        let Some(after) = orders.filter_map(|order| order.drain.close_after).min() else { return false };
+        let Some(after) = orders.filter_map(|order| order.drain.close_after).min() else { return };
         let since = match known {
             Some((known_after, since)) if known_after == after => since,
             _ => clock::now(),
         };
         self.closing.insert(view.name.clone(), (after, since));
-        since.elapsed() >= after
+        let left = after.saturating_sub(since.elapsed());
+        desired.is_sealed = desired.is_ordered() && left <= SEALS_BEFORE;
+        desired.is_closing = desired.is_ordered() && left.is_zero();
     }
 }
 
@@ -122,5 +125,38 @@ fn set_member(set: &mut BTreeSet<String>, name: &str, is_member: bool) {
         set.insert(name.into());
     } else {
         set.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx::lb::{BackendState, DrainView};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn sticky_clients_are_stopped_some_seconds_before_the_connections_are_ended() {
+        let order = json!({
+            "id": "1", "given_through": "lb-1", "given_at": std::time::SystemTime::UNIX_EPOCH,
+            "drain": { "proxy_name": "", "close_after_ms": 7_000 },
+        });
+        let mut drain = DrainView::default();
+        drain.orders.push(serde_json::from_value(order).unwrap());
+        let mut view = BackendView::default();
+        view.drain = Some(drain);
+        let mut state = DesiredState::default();
+        let mut seconds = String::new();
+        for _ in 0..9 {
+            let mut desired = DesiredBackend { state: BackendState::Draining, ..DesiredBackend::default() };
+            state.follow_closing(&view, &mut desired);
+            seconds.push(match (desired.is_sealed, desired.is_closing) {
+                (_, true) => 'c',
+                (true, _) => 's',
+                _ => '.',
+            });
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(seconds, "..ssssscc");
     }
 }

@@ -92,6 +92,7 @@ impl Scopes {
                     backend.state = order.state;
                     backend.why.clone_from(&order.why);
                 }
+                backend.is_sealed |= order.is_sealed;
                 backend.is_closing |= order.is_closing;
             }
         }

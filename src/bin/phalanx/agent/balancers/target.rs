@@ -40,6 +40,8 @@ pub(super) struct DesiredBackend {
     pub(super) why: String,
     /// A drain is in force, even if this node holds it.
     pub(super) has_drain: bool,
+    /// The drain's time for sticky clients is over.
+    pub(super) is_sealed: bool,
     /// The drain's time for open connections is over.
     pub(super) is_closing: bool,
     pub(super) below_floor: bool,
@@ -97,6 +99,7 @@ impl DesiredBackend {
             weight: entry.weight,
             scope_weight: None,
             has_drain: view.drain.is_some(),
+            is_sealed: false,
             is_closing: false,
             below_floor: entry.below_floor
                 || view.drain.iter().flat_map(|it| &it.orders).any(|order| order.drain.below_floor),

@@ -236,7 +236,8 @@ impl Reconciler {
                 let is_slot = self.slots.has(&place);
                 let address = self.slots.address_for(&place, listed.and_then(|target| target.address));
                 let is_closing = target.is_some_and(|target| target.is_closing);
-                let is_sealed = is_closing || inputs.sealed.contains(&place);
+                let is_sealed =
+                    target.is_some_and(|target| target.is_sealed) || inputs.sealed.contains(&place);
                 let order = target.and_then(|target| order_for(target.state, is_sealed));
                 // A slot without a backend is off, and one with a backend is on.
                 let is_free = is_slot && address.is_none();

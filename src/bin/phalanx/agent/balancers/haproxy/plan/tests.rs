@@ -106,6 +106,17 @@ fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
 }
 
 #[test]
+fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
+    let mut haproxy = Model::new();
+    haproxy.settle(&[]);
+    haproxy.traffic("web-2").open = 1;
+    let sealed = DesiredBackend { is_sealed: true, ..target("web-2", BackendState::Draining) };
+    assert_eq!(haproxy.settle(std::slice::from_ref(&sealed)), commands(&["web-2 state maint"]));
+    let (sent, _) = haproxy.settle(&[DesiredBackend { is_closing: true, ..sealed }]);
+    assert_eq!(sent, ["shutdown sessions server web/web-2"]);
+}
+
+#[test]
 fn what_an_operator_sets_by_hand_is_shown_and_stays() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
