@@ -317,6 +317,9 @@ pub struct Undrained {
     /// The orders that have ended.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub orders: Vec<OrderPart>,
+    /// The running rolls whose orders have ended.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rolls: Vec<RollClaim>,
     pub state: BackendState,
 }
 

@@ -20,6 +20,7 @@ use super::{
     json::moment,
     protocol::Request,
     refusal::{Refusal, sent},
+    roll,
     rows::{self, brief},
     targets::{self, Named, OrderTarget, Purpose},
 };
@@ -99,7 +100,8 @@ pub(super) async fn answer(
             return Ok(drains::drain(service, &request, client).await?.map(sent));
         }
         Request::Undrain { backend, also, zone, who } => {
-            sent(drains::undrain(service, &Named::new(backend, also, zone), &who).await)
+            let running = roll::running(service.cluster());
+            sent(drains::undrain(service, &Named::new(backend, also, zone), &who, &running).await)
         }
         Request::Margins { backend, also, zone } => {
             sent(margins(service, &Named::new(backend, also, zone)).await)

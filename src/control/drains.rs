@@ -23,7 +23,10 @@ use super::{
 };
 use crate::{
     ClusterView, NodeId,
-    lb::{Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, Order, fleet::BalancerRecords},
+    lb::{
+        Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, Order, fleet::BalancerRecords,
+        roll_claim::RollClaim,
+    },
 };
 
 /// Interval between progress reports to a client that waits for a drain.
@@ -219,7 +222,7 @@ impl GivenOrders {
         self.passed.emptied.append(&mut passed.emptied);
         self.passed.silent.append(&mut passed.silent);
         for target in targets {
-            give(fleet, &target.key, request.drain.clone())?;
+            give(fleet, &target.key, Drain { pools: target.pools.clone(), ..request.drain.clone() })?;
             self.targets.push(target);
         }
         Ok(())
@@ -347,8 +350,8 @@ pub(super) async fn report(
 }
 
 /// The balancers of the awaited nodes at which a backend is not drained.
-fn awaited_balancers(seen: &BalancerReports, backend: &str, view: &DrainView) -> Vec<AtBalancer> {
-    let mut all = seen.of(backend, true);
+pub(super) fn awaited_balancers(seen: &BalancerReports, backend: &str, view: &DrainView) -> Vec<AtBalancer> {
+    let mut all = seen.of(backend, Some(view));
     all.retain(|at| {
         at.answer != Some(DrainAnswer::Drained)
             && view.waiting_for.iter().any(|node| node.as_str() == at.node_id)
@@ -375,22 +378,26 @@ async fn doubt(
     ))
 }
 
-/// Cancels all drain orders for the targets, including those of other nodes and programs.
+/// Cancels all drain orders for the targets, including those of other nodes, programs and the `running` rolls.
 pub(super) async fn undrain(
     service: &Service,
     named: &Named,
     who: &str,
+    running: &[RollClaim],
 ) -> Result<ForEach<Undrained>, Refusal> {
     let fleet = service.fleet()?;
     let mut answers = Vec::new();
     for OrderTarget { key, .. } in targets::resolve(service, named, Purpose::Undrain).await? {
         let line = OrderLine::undrain(&key);
-        let orders = fleet.drains().status(&key).orders.iter().map(readable_as).collect();
+        let standing = fleet.drains().status(&key).orders;
+        let mut rolls = running.to_vec();
+        rolls.retain(|roll| standing.iter().any(|order| roll.has_given(order)));
+        let orders = standing.iter().map(readable_as).collect();
         let undrained = fleet.drains().cancel(&key)?;
         if undrained {
             line.note_author(service.cluster(), who);
         }
-        answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key, orders });
+        answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key, orders, rolls });
     }
     service.shared.everywhere.clear().await;
     let known = BalancerRecords::of(service.cluster(), fleet);

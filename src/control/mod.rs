@@ -51,6 +51,7 @@ mod refusal;
 mod roles;
 mod roll;
 mod rows;
+mod servers;
 mod signer;
 mod socket;
 mod sources;
@@ -446,6 +447,13 @@ impl Service {
         self.fleet()
             .map(|fleet| balancers::rows(&BalancerRecords::of(self.cluster(), fleet)))
             .unwrap_or_default()
+    }
+
+    /// The backends that a stopped roll has left drained. Asks no other node.
+    #[must_use]
+    pub fn left_by_rolls(&self) -> Vec<String> {
+        let Ok(fleet) = self.fleet() else { return Vec::new() };
+        roll::left_drained(self.cluster(), fleet).into_keys().collect()
     }
 
     /// The balancers of all nodes.

@@ -7,7 +7,7 @@ use tokio::{sync::Mutex, time::Instant};
 use super::answers::AtBalancer;
 use crate::{
     DirectFault, Error, NodeId,
-    lb::{BalancerCondition, BalancerView, Carried, Fleet, PoolServer, external::Unused},
+    lb::{BalancerCondition, BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused},
     util::clock,
 };
 
@@ -79,11 +79,13 @@ impl BalancerReports {
         self.balancers().flat_map(|(.., view)| view.carried.keys().cloned())
     }
 
-    /// The balancers that have a backend. With `is_draining`, each has its answer, and those that may have it count too.
-    pub(super) fn of(&self, backend: &str, is_draining: bool) -> Vec<AtBalancer> {
+    /// The balancers that have a backend. With its `drain`, each has its answer, and those that may have it count too.
+    pub(super) fn of(&self, backend: &str, drain: Option<&DrainView>) -> Vec<AtBalancer> {
         let mut all = Vec::new();
+        let order = drain.and_then(|drain| drain.orders.last());
         for (node, balancer, view) in self.balancers() {
-            let answer = if is_draining { view.answer(backend) } else { None };
+            let is_concerned = order.is_some_and(|order| !view.is_unconcerned(backend, &order.drain));
+            let answer = if is_concerned { view.answer(backend) } else { None };
             let carried = match view.carried.get(backend) {
                 Some(carried) => *carried,
                 None if answer.is_some() => Carried::default(),
@@ -91,7 +93,7 @@ impl BalancerReports {
             };
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
             // Only an agent's `obeys` is false without an order.
-            if carried.obeys && view.knows_scopes && !is_draining {
+            if carried.obeys && view.knows_scopes && drain.is_none() {
                 unused.push(Unused::by_order());
             }
             all.push(AtBalancer {

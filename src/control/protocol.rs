@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use super::{answers::*, declared::*, events::*, node_answers::*, roll::messages::*};
+pub use super::{
+    answers::*, declared::*, events::*, node_answers::*, roll::messages::*, servers::usage::ServerUsage,
+};
 use crate::lb::Rate;
 pub use crate::{
     config::located,

@@ -43,7 +43,7 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
     let mut backends = Vec::new();
     for name in &names {
         let mut view = fleet.look(name);
-        let mut balancers = seen.of(name, view.drain.is_some());
+        let mut balancers = seen.of(name, view.drain.as_ref());
         let open = balancers.iter().map(|at| at.open).reduce(u64::saturating_add);
         // The record of a node that cannot be asked has its exceptions too.
         let of_records = unused.get(name).into_iter().flatten();

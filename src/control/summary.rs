@@ -36,6 +36,8 @@ struct Seen {
     troubled_sources: Vec<String>,
     /// The progress of each roll that is under way.
     rolls: Vec<String>,
+    /// The backends that a stopped roll has left drained, each with that roll.
+    left_by_rolls: Vec<String>,
     certificates: Vec<(Level, String)>,
     /// The members that have roles off, while others enforce them.
     unguarded: Vec<NodeId>,
@@ -118,6 +120,9 @@ impl Seen {
         self.local.is_frozen = fleet.is_frozen();
         self.local.is_observing = fleet.is_observing();
         self.reported = Reported::of(&records);
+        for (backend, roll) in roll::left_drained(cluster, fleet) {
+            self.left_by_rolls.push(format!("{backend} ({})", shown::beginning(&roll, CAUSE_MAX)));
+        }
     }
 
     fn summary(&self) -> (Level, String) {
@@ -162,6 +167,7 @@ impl Seen {
         } else if !self.local.empty_pools.is_empty() {
             line.add(Level::Bad, no_backend_in(&self.local.empty_pools));
         }
+        line.add_named(Level::Warn, "backend", "left drained by a stopped roll", self.left_by_rolls.iter());
         self.report_balancers(&mut line);
         line.add_named(Level::Warn, "source", "not followed", self.troubled_sources.iter());
         line.add_named(Level::Bad, "node", "unable to save orders", self.reported.unsaved.iter());
@@ -331,6 +337,7 @@ mod tests {
         let seen = |nodes, lost: &[&str], backends: &[(&str, BackendState)]| Seen {
             troubled_sources: Vec::new(),
             rolls: Vec::new(),
+            left_by_rolls: Vec::new(),
             is_isolated: false,
             local: Local::default(),
             reported: Reported::default(),

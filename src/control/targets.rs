@@ -1,4 +1,4 @@
-//! Finds the backends that an order means: by name, as `pool/name`, by address or by zone.
+//! Chooses the keys under which an order is written, for the [servers](super::servers) that its words or its zone mean.
 //!
 //! An order is written for a backend's name wherever that means the same servers, because every balancer understands
 //! names. Only otherwise is it written for a [scope](PoolServer::scopes). Unknown names are refused with a suggestion,
@@ -9,7 +9,12 @@ mod search;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::search::{FoundServers, ServerSearch};
-use super::{Service, open::BalancerReports, refusal::Refusal};
+use super::{
+    Service,
+    open::BalancerReports,
+    refusal::Refusal,
+    servers::{KnownServer, KnownServers, are_several_machines},
+};
 use crate::{
     config,
     lb::{
@@ -79,19 +84,32 @@ pub(super) struct OrderTarget {
     pub(super) key: String,
     /// The servers of a scope; empty for a name.
     pub(super) servers: Vec<PoolServer>,
+    /// The pools of all its servers; empty if they are not known.
+    pub(super) pools: BTreeSet<String>,
 }
 
 impl OrderTarget {
     /// A target whose servers are not listed.
     pub(super) const fn new(key: String) -> Self {
-        Self { key, servers: Vec::new() }
+        Self { key, servers: Vec::new(), pools: BTreeSet::new() }
+    }
+
+    /// The target for all servers of a name.
+    fn of_name(name: String, known: &KnownServers) -> Self {
+        let pools = known.named(&name).iter().map(|it| it.server.pool.clone()).collect();
+        Self { pools, ..Self::new(name) }
+    }
+
+    fn of_scope(key: String, servers: Vec<PoolServer>) -> Self {
+        let pools = servers.iter().map(|server| server.pool.clone()).collect();
+        Self { key, servers, pools }
     }
 }
 
 /// The change of an order that takes these targets out.
 pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> PoolChange {
     let mut change = PoolChange::default();
-    for OrderTarget { key, servers } in targets {
+    for OrderTarget { key, servers, .. } in targets {
         if servers.is_empty() {
             change.taken.push((key.clone(), None));
         }
@@ -143,21 +161,16 @@ async fn look_up(
         }
     }
     let search = ServerSearch { service, fleet, words: &words, purpose, takes_out };
-    let FoundServers { all, silent, floors } = search.run().await;
+    let FoundServers { servers, silent, floors } = search.run().await;
     if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
-    }
-    let mut by_name = BTreeMap::<&String, BTreeSet<PoolServer>>::new();
-    for server in &all {
-        by_name.entry(&server.name).or_default().insert(server.clone());
     }
     let mut targets = Vec::new();
     let mut keys = BTreeSet::new();
     for word in &words {
-        let servers = by_name.get(word).unwrap_or(&all); // a name means no other servers
-        let mut found = lifted(word, servers, |key| purpose.ends_order_of(fleet, key))?;
+        let mut found = lifted(word, &servers, |key| purpose.ends_order_of(fleet, key))?;
         if found.is_empty() && (purpose.gives() || fleet.backends().get(word).is_none()) {
-            found = targets_of(word, servers, purpose)?;
+            found = targets_of(word, &servers, purpose)?;
         }
         if found.is_empty() && purpose != Purpose::Extend {
             if purpose != (Purpose::Give { force: true }) {
@@ -226,12 +239,12 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
 /// The standing orders that a word ends: its own, and those for scopes of the one machine that has this name.
 fn lifted(
     word: &str,
-    servers: &BTreeSet<PoolServer>,
+    known: &KnownServers,
     stands: impl Fn(&str) -> bool,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let namesakes: Vec<_> = servers.iter().filter(|server| server.name == word).collect();
+    let namesakes = known.named(word);
     let mut keys: BTreeSet<_> =
-        namesakes.iter().flat_map(|server| server.scopes()).filter(|scope| stands(scope)).collect();
+        namesakes.iter().flat_map(|it| it.server.scopes()).filter(|scope| stands(scope)).collect();
     if !keys.is_empty() && are_several_machines(&namesakes) {
         if !stands(word) {
             return Err(Refusal::Ambiguous {
@@ -247,29 +260,24 @@ fn lifted(
 }
 
 /// The targets for one word; none if no server has it.
-fn targets_of(
-    word: &str,
-    servers: &BTreeSet<PoolServer>,
-    purpose: Purpose,
-) -> Result<Vec<OrderTarget>, Refusal> {
-    let named = |name: &str| servers.iter().filter(|server| server.name == name).collect::<Vec<_>>();
-    let namesakes = named(word);
-    if !namesakes.is_empty() {
-        check_unambiguous(word, &namesakes, purpose)?;
-        return Ok(vec![OrderTarget::new(word.into())]);
+fn targets_of(word: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
+    let meant = known.meant_by(word);
+    if meant.iter().any(|it| it.server.name == word) {
+        check_unambiguous(word, &meant, purpose)?;
+        return Ok(vec![OrderTarget::of_name(word.into(), known)]);
     }
-    let is_meant = |server: &PoolServer| server.is_meant_by(word) || names_unresolved_host(word, server);
-    let meant: Vec<_> = servers.iter().filter(|server| is_meant(server)).collect();
-    let is_by_pool = meant.iter().all(|server| server.scopes().next().is_some_and(|scope| scope == word));
+    let is_by_pool = meant.iter().all(|it| it.server.scopes().next().is_some_and(|scope| scope == word));
     if word.contains('/') && is_by_pool {
         check_unambiguous(word, &meant, purpose)?;
     }
     let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
-    for server in meant {
-        let namesakes = named(&server.name);
+    for one in &meant {
+        let server = &one.server;
+        let namesakes = known.named(&server.name);
         // The list's own entry without a pool stands for the servers that follow it.
-        let is_covered = |other: &&PoolServer| {
-            is_meant(other) || (other.pool.is_empty() && namesakes.len() > 1 && is_one_machine(server, other))
+        let is_covered = |other: &&KnownServer| {
+            other.is_meant_by(word)
+                || (other.server.pool.is_empty() && namesakes.len() > 1 && one.may_be_machine_of(other))
         };
         let keeps_name = !server.is_dynamic || word.contains('/');
         if keeps_name && namesakes.iter().all(is_covered) {
@@ -277,44 +285,34 @@ fn targets_of(
             continue;
         }
         let is_all_of_pool =
-            keeps_name && namesakes.iter().filter(|other| other.pool == server.pool).all(is_covered);
+            keeps_name && namesakes.iter().filter(|other| other.server.pool == server.pool).all(is_covered);
         let scope = if is_all_of_pool { server.scopes().next() } else { server.scopes().last() };
         targets.entry(scope.unwrap_or_else(|| server.name.clone())).or_default().push(server.clone());
     }
-    Ok(targets.into_iter().map(|(key, servers)| OrderTarget { key, servers }).collect())
+    let target = |(key, servers): (String, Vec<_>)| {
+        if servers.is_empty() {
+            OrderTarget::of_name(key, known)
+        } else {
+            OrderTarget::of_scope(key, servers)
+        }
+    };
+    Ok(targets.into_iter().map(target).collect())
 }
 
 /// Refuses a new order for a word that stands for different machines, unless the order is forced.
-fn check_unambiguous(word: &str, meant: &[&PoolServer], purpose: Purpose) -> Result<(), Refusal> {
+fn check_unambiguous(word: &str, meant: &[&KnownServer], purpose: Purpose) -> Result<(), Refusal> {
     if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
         return Err(Refusal::Ambiguous { backend: word.into(), choices: choices(meant), can_force: true });
     }
     Ok(())
 }
 
-/// Whether a word is `HOST:PORT` with the host of a server whose address is not known.
-fn names_unresolved_host(word: &str, server: &PoolServer) -> bool {
-    let Some((host, _)) = word.rsplit_once(':') else { return false };
-    server.address.is_none() && server.host.as_deref() == Some(host)
-}
-
-pub(super) fn are_several_machines(servers: &[&PoolServer]) -> bool {
-    servers.iter().any(|one| servers.iter().any(|other| !is_one_machine(one, other)))
-}
-
-/// One machine may serve several pools on different ports. Within a pool, another port is another backend.
-fn is_one_machine(one: &PoolServer, other: &PoolServer) -> bool {
-    let (Some(at), Some(other_at)) = (one.address, other.address) else { return true };
-    let is_one_host = at.ip() == other_at.ip() || (one.host.is_some() && one.host == other.host);
-    is_one_host && (one.pool != other.pool || at.port() == other_at.port())
-}
-
 /// The words that tell these servers apart.
-fn choices(servers: &[&PoolServer]) -> Vec<String> {
-    let choice = |server: &&PoolServer| {
-        let mut in_pool = servers.iter().filter(|other| other.pool == server.pool);
-        let is_one = in_pool.all(|other| is_one_machine(server, other));
-        if is_one { server.scopes().next() } else { server.scopes().last() }
+fn choices(servers: &[&KnownServer]) -> Vec<String> {
+    let choice = |one: &&KnownServer| {
+        let mut in_pool = servers.iter().filter(|other| other.server.pool == one.server.pool);
+        let is_one = in_pool.all(|other| one.may_be_machine_of(other));
+        if is_one { one.server.scopes().next() } else { one.server.scopes().last() }
     };
     servers.iter().filter_map(choice).collect::<BTreeSet<_>>().into_iter().collect()
 }
@@ -385,7 +383,7 @@ pub(super) fn near<'a>(name: &str, names: impl IntoIterator<Item = &'a String>) 
 mod tests {
     use super::*;
 
-    fn parsed(servers: &[&str]) -> BTreeSet<PoolServer> {
+    fn parsed(servers: &[&str]) -> KnownServers {
         let server = |text: &&str| {
             let (scope, address) = text.split_once(' ').unwrap();
             let (pool, name) = scope.split_once('/').unwrap();
@@ -393,7 +391,11 @@ mod tests {
             let is_dynamic = name.starts_with("dns");
             PoolServer { pool: pool.into(), name: name.into(), address, is_dynamic, ..PoolServer::default() }
         };
-        servers.iter().map(server).collect()
+        let mut known = KnownServers::default();
+        for text in servers {
+            known.add(server(text), &Backend::default());
+        }
+        known
     }
 
     fn keys(word: &str, servers: &[&str]) -> String {

@@ -1,5 +1,8 @@
 //! `phalanx roll` with real agents and commands, but without balancers.
 
+mod plans;
+mod releases;
+
 use std::{fs, process::Stdio};
 
 use serde_json::{Value, json};
@@ -11,9 +14,11 @@ use crate::support::{
     wait::until,
 };
 
-/// Notes each deploy, and waits while a file `hold` exists.
-const RUN: &str =
-    r#"echo "$BACKEND $BACKEND_HOST $BACKEND_ADDRESS" >>runs; while [ -e hold ]; do sleep 0.05; done"#;
+/// Notes each deploy, and waits while a file `hold` exists. A file `NAME.deploy` is a further script for that backend.
+const RUN: &str = concat!(
+    r#"echo "$BACKEND $BACKEND_HOST $BACKEND_ADDRESS" >>runs; while [ -e hold ]; do sleep 0.05; done; "#,
+    r#"[ ! -e "$BACKEND.deploy" ] || sh "$BACKEND.deploy""#
+);
 const COMMANDS: [&str; 6] = ["--run", RUN, "--ready", r#"test ! -e "$BACKEND.bad""#, "--steady", "0"];
 
 fn arguments<'a>(more: &[&'a str]) -> Vec<&'a str> {
@@ -198,7 +203,7 @@ async fn of_rolls_that_begin_at_once_exactly_one_runs() {
 async fn the_command_that_an_error_names_takes_over_the_drain_first() {
     let desk = Desk::new();
     let [here, there] = &two_agents(&desk, 4).await;
-    desk.write("web-2.bad", "");
+    desk.write("web-2.deploy", "rm $0; touch web-2.bad");
     let rolling = desk.roll("alice", here, &arguments(&["--pool", "web", "--wait", "3", "--why=-it's v2"]));
     let error = "error: web-2 is not ready within 3s, and stays drained; web-3 and web-4 are untouched\n";
     let stopped = rolling.ends(5, error).await;
@@ -318,7 +323,37 @@ async fn a_terminal_shows_the_current_step_and_one_line_for_each_backend() {
     let lines: Vec<_> = screen.lines().map(|line| line.rsplit("\x1b[K").next().unwrap().trim_end()).collect();
     assert_eq!([lines[0], lines[2]], ["deployed", "rolled 1 of 1"], "{screen:?}");
     assert!(
-        lines[1].starts_with("web-1 (1 of 1): drained in") && lines[1].contains(" s, in use at"),
+        lines[1].starts_with("web-1 (1 of 1): drained in")
+            && lines[1].contains(" s, returned, but no balancer"),
         "{screen:?}"
     );
+}
+
+#[tokio::test]
+async fn a_command_that_asks_at_the_terminal_fails_at_once() {
+    if !require("script", "--version") {
+        return;
+    }
+    let desk = Desk::new();
+    let [agent, _] = &two_agents(&desk, 2).await;
+    let line = format!("{PHALANX} roll web-1 --run 'timeout 600 sh ask' --ready true --wait 100");
+    desk.write("ask", "printf 'pass%s: ' word >/dev/tty; read answer </dev/tty");
+    let mut terminal = desk.command_of("script", &["-qec", &line, "/dev/null"]);
+    terminal.env("PHALANX_SOCKET", &agent.socket).env("TERM", "xterm").stdin(Stdio::null());
+    let ran = outcome(&terminal.output().unwrap());
+    assert_eq!(ran.code, Some(5), "{}", ran.out);
+    assert!(ran.out.contains("have no terminal") && ran.out.contains("--run ended with"), "{}", ran.out);
+    assert!(!ran.out.contains("password:"), "{}", ran.out);
+}
+
+#[tokio::test]
+async fn a_job_logs_what_it_waits_for_beside_its_steps() {
+    let desk = Desk::new();
+    let [agent, _] = &two_agents(&desk, 2).await;
+    desk.ok(agent, &["drain", "web-2"]);
+    let rolling = desk.roll("alice", agent, &arguments(&["web-1", "--json"]));
+    until("the log has the wait", || desk.log("alice").contains("web-1 (1 of 1): waiting for room, ")).await;
+    assert_eq!(rolling.output(), "");
+    desk.ok(agent, &["undrain", "web-2"]);
+    rolling.ends(0, "rolled 1 of 1").await;
 }

@@ -32,6 +32,10 @@ use self::{
 };
 
 fn main() -> ExitCode {
+    #[cfg(feature = "agent")]
+    if let Err(code) = shell::become_session_if_asked() {
+        return code;
+    }
     let (options, name) = match options() {
         Ok(parsed) => parsed,
         Err(code) => return code,

@@ -1,16 +1,17 @@
 //! Runs the shell commands of the agent's configuration and of a roll. No value from the cluster enters their text.
 
 use std::{
+    env,
     fs::File,
     future::ready,
     io::{self, Read as _, Seek as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::{fs::OpenOptionsExt as _, process::CommandExt as _},
     path::Path,
-    process::{ExitStatus, Stdio},
+    process::{ExitCode, ExitStatus, Stdio},
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, setsid};
 use tokio::{
     process::{Child, Command},
     sync::watch,
@@ -23,6 +24,9 @@ use crate::shown;
 const LIMIT: Duration = Duration::from_secs(30);
 /// The bytes of a failed command's output that are logged.
 const OUTPUT_MAX: u64 = 1_000;
+/// The name under which this program starts itself to run a command in a new session.
+const SESSION: &str = "phalanx (new session)";
+const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// The reason why a command has no exit status.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +49,7 @@ impl ShellCommand {
     }
 
     /// Starts a command with further variables in its environment.
-    pub(crate) fn start_with(
+    fn start_with(
         line: &str,
         dir: &Path,
         variables: &[(&str, &str)],
@@ -53,9 +57,40 @@ impl ShellCommand {
         stderr: Stdio,
     ) -> io::Result<Self> {
         let mut command = Command::new("sh");
-        command.args(["-c", line]).current_dir(Path::new(".").join(dir)).envs(variables.iter().copied());
+        command.args(["-c", line]).current_dir(Path::new(".").join(dir)).process_group(0);
+        Self::spawn(command, variables, stdout, stderr)
+    }
+
+    /// Starts a command that cannot open the terminal, so that it fails at once if it has a question.
+    ///
+    /// A command that is only in a process group of its own would be stopped at its prompt. The answer, which may be a password,
+    /// would then be echoed and left for the user's shell. Only a new process can begin a session without `unsafe`, so this
+    /// program starts itself: see [`become_session_if_asked`].
+    pub(crate) fn start_without_terminal(
+        line: &str,
+        variables: &[(&str, &str)],
+        stdout: Stdio,
+        stderr: Stdio,
+    ) -> io::Result<Self> {
+        if !has_terminal() {
+            return Self::start_with(line, Path::new("."), variables, stdout, stderr);
+        }
+        // The link in `/proc` still leads to this program after a deploy has replaced its file.
+        let program = if Path::new(OWN_PROGRAM).exists() { OWN_PROGRAM.into() } else { env::current_exe()? };
+        let mut command = Command::new(program);
+        command.arg0(SESSION).arg(line);
+        Self::spawn(command, variables, stdout, stderr)
+    }
+
+    fn spawn(
+        mut command: Command,
+        variables: &[(&str, &str)],
+        stdout: Stdio,
+        stderr: Stdio,
+    ) -> io::Result<Self> {
+        command.envs(variables.iter().copied());
         command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
-        command.process_group(0).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+        command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         Ok(Self { child: command.spawn()?, end: watch::Sender::new(false) })
     }
 
@@ -92,7 +127,9 @@ impl ShellCommand {
     /// Sends a signal to all processes of the command, unless its end has been awaited.
     pub(crate) fn signal(&self, signal: Signal) {
         if let Some(group) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            let _ = kill_process_group(group, signal); // it may have just ended
+            if kill_process_group(group, signal).is_err() {
+                let _ = kill_process(group, signal); // it has not begun its session yet, or has just ended
+            }
             // A command that has tried to read the terminal is stopped, and would not act on the signal.
             let _ = kill_process_group(group, Signal::CONT);
         }
@@ -103,6 +140,25 @@ impl Drop for ShellCommand {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }
+}
+
+/// Whether this process has a controlling terminal.
+pub(crate) fn has_terminal() -> bool {
+    File::open("/dev/tty").is_ok()
+}
+
+/// If this program was started for that, begins a session and becomes the shell of a command. Returns only its failure.
+pub(crate) fn become_session_if_asked() -> Result<(), ExitCode> {
+    let mut arguments = env::args_os();
+    if arguments.next().is_none_or(|name| name != SESSION) {
+        return Ok(());
+    }
+    let error = match setsid() {
+        Ok(_) => std::process::Command::new("sh").arg("-c").args(arguments).exec(),
+        Err(error) => error.into(),
+    };
+    eprintln!("error: sh cannot be run in a new session ({error}); check the PATH and this user's limits");
+    Err(ExitCode::from(127))
 }
 
 /// Checks a command's syntax, and that its first program exists. Runs none of it.

@@ -1,12 +1,15 @@
 //! Keeps a roll's claim for as long as its client is connected and asks.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
 use crate::{
     Cluster, Error, NodeId, Roles, RolesStatus,
-    lb::roll_claim::{Contest, LASTS, OPTIONS, RENEW_AFTER, RollClaim},
+    lb::{
+        Fleet, Order,
+        roll_claim::{Contest, LASTS, OPTIONS, RENEW_AFTER, RollClaim, is_of_roll},
+    },
     util::clock,
 };
 
@@ -90,6 +93,21 @@ impl Drop for WrittenClaim {
 /// The rolls that are under way.
 pub(in crate::control) fn running(cluster: &Cluster) -> Vec<RollClaim> {
     standing(cluster).into_iter().filter(|claim| claim.is_running).collect()
+}
+
+/// The backends whose drain a roll has left behind, each with that drain's author.
+///
+/// The drains are the evidence, since a roll that is killed can write nothing else.
+pub(in crate::control) fn left_drained(cluster: &Cluster, fleet: &Fleet) -> BTreeMap<String, String> {
+    let running = running(cluster);
+    let is_left = |order: &Order| is_of_roll(order) && !running.iter().any(|roll| roll.has_given(order));
+    let mut left = BTreeMap::new();
+    for (backend, view) in fleet.drains().all() {
+        if let Some(order) = view.orders.into_iter().find(is_left) {
+            left.insert(backend, order.drain.who);
+        }
+    }
+    left
 }
 
 /// Refuses a roll at a node that enforces roles, and is no operator.

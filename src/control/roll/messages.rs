@@ -1,5 +1,7 @@
 //! The requests of a roll, and their answer.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::lb::MinReady;
@@ -16,6 +18,9 @@ pub struct RollTerms {
     pub zone: Option<String>,
     /// `None` means half.
     pub min_ready: Option<MinReady>,
+    /// The floors of single pools, in place of `min_ready`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub min_ready_in: BTreeMap<String, MinReady>,
     /// Drains also wait for quiet old workers.
     pub strict: bool,
     /// Milliseconds after which open connections are ended.
@@ -41,6 +46,10 @@ pub enum RollStep {
     Withdraw,
     /// Only keeps the claim, and names no backend.
     Renew,
+    /// Asks for the backend's present addresses.
+    Addresses,
+    /// Asks whether the backend is still in use, and no backend that the roll has returned is down.
+    Review,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,14 +75,27 @@ pub struct RollAnswer {
     pub verdict: RollVerdict,
     /// The reason for any verdict but `passed`.
     pub why: String,
-    /// All turns in their order, or for the step `room` that backend's.
+    /// All turns in their order, or for the steps `room` and `addresses` that backend's. A `review` that passes has
+    /// earlier turns to check again. A step that stops the roll has the returned turns that are down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub turns: Vec<RollTurn>,
-    /// The number of balancers that use the backend, for the step `in-use`.
+    /// The number of balancers that use the backend, for the steps `in-use` and `review`.
     pub balancers: usize,
     /// The ways in which a step that has passed proves less than usual.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The facts of a plan that its user may not expect.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// In a plan: the agent knows the steps `addresses` and `review`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub can_review: bool,
+    /// The roll stops because somebody has ended its drain.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_undrained: bool,
+    /// The step `drained` passes by `then_close`, and `notes` say what is open.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_short: bool,
 }
 
 impl RollAnswer {
@@ -86,6 +108,14 @@ impl RollAnswer {
     pub fn passed() -> Self {
         Self::new(RollVerdict::Passed, "")
     }
+
+    pub(super) fn waiting(why: impl Into<String>) -> Self {
+        Self::new(RollVerdict::Waiting, why)
+    }
+
+    pub(super) fn stopped(why: String) -> Self {
+        Self::new(RollVerdict::Stopped, why)
+    }
 }
 
 /// A backend, or the backends of a host, which a roll takes out together.
@@ -95,7 +125,7 @@ impl RollAnswer {
 pub struct RollTurn {
     /// The word by which steps and commands name the turn.
     pub backend: String,
-    /// At least one. None has a character that a shell would interpret.
+    /// At least one, unless the turn is skipped. None has a character that a shell would interpret.
     pub endpoints: Vec<RollEndpoint>,
     pub standing: TurnStanding,
 }
@@ -105,7 +135,7 @@ pub struct RollTurn {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum TurnStanding {
-    /// Somebody has taken a backend out.
+    /// Somebody has taken a backend out, or no command may get its address.
     #[non_exhaustive]
     Skipped {
         why: String,

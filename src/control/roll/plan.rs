@@ -1,32 +1,28 @@
-//! Puts the turns of a roll in order, and tests them against the floor.
+//! Puts the turns of a roll in order, and says what its user should know of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
+    endpoints::{RollScope, host_of},
     messages::{RollTerms, TurnStanding},
     survey::{FoundTurn, Survey},
 };
 use crate::{
-    NodeId,
     control::{
         Service,
         refusal::Refusal,
         targets::{self, Named, OrderTarget, Purpose, WORDS_MAX},
     },
-    lb::{
-        MinReady, PoolMargin, PoolServer,
-        fleet::{FloorAnswers, PoolChange},
-    },
+    lb::PoolServer,
     util::shown::{bare, listed},
 };
-
-const HALF: MinReady = MinReady::percent(50);
 
 /// The turns in their order.
 pub(super) async fn turns(
     service: &Service,
     survey: &Survey<'_>,
     terms: &RollTerms,
+    scope: &RollScope,
 ) -> Result<Vec<FoundTurn>, Refusal> {
     let pool = terms.pool.as_deref();
     let mut words = terms.backends.clone();
@@ -42,20 +38,23 @@ pub(super) async fn turns(
         return Err(format!("a roll takes 1 to {WORDS_MAX} backends; name a pool, a zone or backends").into());
     }
     let mut turns = Vec::new();
+    let mut refused = Vec::new();
     let mut owners = BTreeMap::<PoolServer, String>::new();
     for word in &words {
-        let Some(found) = survey.turn(word, pool)? else {
+        let Some(found) = survey.turn(word, scope)? else {
             if terms.backends.contains(word) {
                 return Err(unknown(service, word, pool).await);
             }
             continue;
         };
-        // An earlier turn may have all these servers, as with two entries for one address.
-        if found.servers.iter().any(|server| !owners.contains_key(server)) {
+        if found.turn.endpoints.is_empty() {
+            refused.push(found);
+        } else if has_own_server(&found, &owners) {
             assign_servers(&found, &mut owners)?;
             turns.push(found);
         }
     }
+    turns.extend(refused.into_iter().filter(|found| has_own_server(found, &owners)));
     if turns.is_empty() {
         return Err(Refusal::Unknown {
             backend: "in that zone and pool".into(),
@@ -72,61 +71,55 @@ pub(super) async fn turns(
     Ok(turns)
 }
 
-/// Says why a turn can never have room. Also refuses what a drain would refuse, such as an ambiguous name.
-pub(super) async fn lack_of_size(
+/// Refuses what a drain would refuse, such as an ambiguous name, and a floor for a pool that does not exist.
+pub(super) async fn check(
     service: &Service,
+    survey: &Survey<'_>,
     turns: &[FoundTurn],
     terms: &RollTerms,
-) -> Result<Option<String>, Refusal> {
-    let words: BTreeSet<_> = turns.iter().flat_map(|found| &found.words).collect();
-    let targets = resolve(service, words, Purpose::Give { force: false }).await?;
-    let (margins, _) = margins(service, &targets::taking(&targets)).await?;
-    for found in turns.iter().filter(|found| found.needs_room) {
-        for PoolMargin { pool, size, floor, .. } in &margins {
-            let in_pool = found.servers.iter().filter(|server| server.pool == *pool);
-            let taken = in_pool.map(|server| &server.name).collect::<BTreeSet<_>>().len();
-            let rest = size.saturating_sub(taken);
-            let (least, remedy) = match terms.min_ready.unwrap_or(HALF).of(*size) {
-                least if least > *floor => (least, "--min-ready"),
-                _ => (*floor, "the balancers' min-ready"),
-            };
-            if taken > 0 && rest < least {
-                return Ok(Some(format!(
-                    "pool {:?} is too small: without {} it has {rest} of {size} backends, and its floor is {least}; \
-                     add a backend, or lower {remedy}; nothing was changed",
-                    bare(pool),
-                    found.turn.backend
-                )));
-            }
-        }
+) -> Result<(), Refusal> {
+    let pools = survey.pools();
+    if let Some(pool) = terms.min_ready_in.keys().find(|pool| !pools.contains(pool)) {
+        let near = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
+        return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
     }
-    Ok(None)
+    let words: BTreeSet<_> = turns.iter().flat_map(|found| &found.words).collect();
+    if !words.is_empty() {
+        resolve(service, words, Purpose::Give { force: false }).await?;
+    }
+    Ok(())
 }
 
-/// Says why these targets cannot be out at once now.
-pub(super) async fn lack_of_room<'a>(
-    service: &Service,
-    targets: impl IntoIterator<Item = &'a OrderTarget>,
-    terms: &RollTerms,
-) -> Result<Option<String>, Refusal> {
-    let (margins, silent) = margins(service, &targets::taking(targets)).await?;
-    if !silent.is_empty() {
-        return Ok(Some(format!("{} does not answer", listed(silent.iter().map(NodeId::as_str)))));
-    }
-    let min_ready = terms.min_ready.unwrap_or(HALF);
-    if margins.is_empty() && min_ready != MinReady::NONE {
-        return Ok(Some(
-            "no balancer says how many backends work; --min-ready 0 goes on without that".into(),
-        ));
-    }
-    for mut margin in margins {
-        let least = min_ready.of(margin.size);
-        if margin.crosses_floor || margin.remaining < least {
-            margin.floor = margin.floor.max(least);
-            return Ok(Some(margin.to_string()));
+/// Names the addresses that no command gets, and the hosts on which a deploy may restart more than its turn.
+pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> {
+    let mut by_host = BTreeMap::<String, Vec<&PoolServer>>::new();
+    for known in survey.known.all() {
+        if let Some(host) = known.address.as_deref().and_then(host_of) {
+            by_host.entry(host).or_default().push(&known.server);
         }
     }
-    Ok(None)
+    let mut warnings = Vec::new();
+    let mut shared = BTreeMap::new();
+    for found in turns.iter().filter(|it| !matches!(it.turn.standing, TurnStanding::Skipped { .. })) {
+        warnings.extend(found.refused.iter().cloned());
+        let Some((host, servers)) =
+            found.turn.endpoints.first().and_then(|it| by_host.get_key_value(&it.host))
+        else {
+            continue;
+        };
+        if !shared.contains_key(host) && servers.iter().any(|server| !found.servers.contains(server)) {
+            shared.insert(host, servers.iter().map(|server| bare(&server.name)).collect::<BTreeSet<_>>());
+        }
+    }
+    if let Some((host, names)) = shared.first_key_value() {
+        warnings.push(format!(
+            "{} share the host {host}, and are not drained together; if --run restarts the whole host, name the hosts \
+             instead: {}",
+            listed(names),
+            listed(shared.keys())
+        ));
+    }
+    warnings
 }
 
 pub(super) async fn resolve<'a>(
@@ -139,11 +132,9 @@ pub(super) async fn resolve<'a>(
     targets::resolve(service, &named, purpose).await.map_err(Refusal::without_force)
 }
 
-async fn margins(
-    service: &Service,
-    change: &PoolChange,
-) -> Result<(Vec<PoolMargin>, BTreeSet<NodeId>), Refusal> {
-    Ok(service.fleet()?.margins_at_each(service.cluster(), change, FloorAnswers::default()).await)
+/// An earlier turn may have all servers of a later one, as with two entries for one address.
+fn has_own_server(found: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
+    found.servers.iter().any(|server| !owners.contains_key(server))
 }
 
 /// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.

@@ -1,14 +1,10 @@
-//! Reads the servers of the list and of all balancers, and says which of them a turn takes out and who uses them.
+//! Reads the servers of the list and of all balancers, and says which of them a turn takes out.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    messages::{RollEndpoint, RollTurn, TurnStanding},
-    usage::Usage,
+    endpoints::{RollScope, TurnEndpoints},
+    messages::{RollTurn, TurnStanding},
 };
 use crate::{
     control::{
@@ -16,69 +12,82 @@ use crate::{
         balancers::is_behind_hub,
         open::BalancerReports,
         refusal::Refusal,
-        targets::{are_several_machines, near},
+        servers::{
+            KnownServer, KnownServers, are_several_machines, by_name,
+            usage::{BackendUse, ServerUsage},
+        },
+        sources,
+        targets::near,
     },
-    lb::{BackendState, Fleet, Order, PoolServer},
-    util::shown,
+    lb::{BalancerView, Fleet, Order, PoolServer, roll_claim::is_of_roll},
+    util::shown::{self, listed},
 };
-
-/// The author of a roll's orders is this text and its id. No user's name has a space.
-pub(super) const AUTHOR: &str = "roll ";
-
-pub(super) fn is_of_roll(order: &Order) -> bool {
-    order.drain.who.starts_with(AUTHOR)
-}
 
 /// The servers of the fleet at one moment.
 pub(super) struct Survey<'a> {
     service: &'a Service,
     fleet: &'a Fleet,
     seen: Arc<BalancerReports>,
-    by_name: BTreeMap<String, BTreeSet<Place>>,
-}
-
-/// A server with its address as commands get it: by the name of its host, if that names the machine.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
-    server: PoolServer,
-    address: Option<String>,
+    pub(super) known: KnownServers,
 }
 
 /// A turn with all that it takes out.
 pub(super) struct FoundTurn {
     pub(super) turn: RollTurn,
+    /// The word that means the turn's own servers.
+    own_word: String,
     /// The words for its drain. They also cover the other names of its addresses, since those are the same processes.
     pub(super) words: BTreeSet<String>,
     pub(super) servers: BTreeSet<PoolServer>,
-    /// A pool loses a working backend by it. That holds for an inherited turn whose earlier drain covers only a part.
-    pub(super) needs_room: bool,
+    /// The pools and names of its own servers, which a deploy may give other addresses.
+    places: BTreeSet<(String, String)>,
+    /// Its servers in the pool that the user has named, if they are in use. Another pool cannot stand in for that one.
+    required: BTreeSet<PoolServer>,
+    pub(super) usage: ServerUsage,
+    /// The addresses that no command gets, each with the reason.
+    pub(super) refused: BTreeSet<String>,
+    /// A host that cannot be judged yet.
+    unresolved: Option<String>,
+}
+
+impl FoundTurn {
+    /// Whether a pool loses a working backend. That holds for an inherited turn whose earlier drain covers only a part.
+    pub(super) fn needs_room(&self) -> bool {
+        match self.turn.standing {
+            TurnStanding::Inherited => !self.usage.users.is_empty(),
+            _ => self.turn.standing == TurnStanding::Working,
+        }
+    }
+
+    pub(super) fn pools(&self) -> BTreeSet<String> {
+        self.servers.iter().map(|server| server.pool.clone()).collect()
+    }
+
+    /// Says why the turn's addresses are not known yet.
+    pub(super) fn gap(&self) -> Option<String> {
+        Some(format!("the lookup of {} has not ended", shown::bare(self.unresolved.as_ref()?)))
+    }
 }
 
 impl<'a> Survey<'a> {
     pub(super) async fn take(service: &'a Service) -> Result<Self, Refusal> {
         let fleet = service.fleet()?;
         let seen = service.shared.everywhere.ask(fleet).await?;
-        let mut servers = fleet.backends().select(|name, it| Some(it.entry.servers(name))).concat();
-        for (.., view) in seen.balancers() {
-            if !view.servers.is_empty() {
-                servers.extend(view.servers.iter().cloned());
-                continue;
-            }
-            // A large balancer sends only the names.
-            for (pool, names) in &view.members {
-                let server = |name| PoolServer { pool: pool.clone(), name, ..PoolServer::default() };
-                servers.extend(names.iter().cloned().map(server));
+        let mut known = KnownServers::default();
+        for (name, entry) in fleet.backends().all() {
+            known.add_listed(&name, &entry);
+        }
+        for server in seen.balancers().flat_map(|(.., view)| servers_of(view)) {
+            if !server.is_dynamic || server.address.is_some() {
+                let entry = fleet.backends().get(&server.name).unwrap_or_default();
+                known.add(server, &entry);
             }
         }
-        let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
-        for server in servers.into_iter().filter(|server| !server.is_dynamic || server.address.is_some()) {
-            by_name.entry(server.name.clone()).or_default().insert(Place::of(server, fleet));
-        }
-        Ok(Self { service, fleet, seen, by_name })
+        Ok(Self { service, fleet, seen, known })
     }
 
-    /// Says why the survey may lack a server or a balancer.
-    pub(super) fn gap(&self) -> Option<String> {
+    /// Says why the survey may lack a server or a balancer of these pools. The pool without a name stands for any.
+    pub(super) fn gap(&self, pools: &BTreeSet<String>) -> Option<String> {
         if !self.fleet.is_current() {
             return Some("this node is not in sync with its cluster".into());
         }
@@ -87,61 +96,81 @@ impl<'a> Survey<'a> {
         {
             return Some(format!("{node} does not answer"));
         }
-        let mut balancers = self.seen.balancers();
-        let (node, name, view) = balancers.find(|(.., view)| view.is_silent && view.carried.is_empty())?;
+        let is_unread = |view: &BalancerView| view.is_silent && view.carried.is_empty();
+        let (node, name, view) =
+            self.seen.balancers().find(|(.., view)| is_unread(view) && view.may_serve(pools))?;
         Some(format!("{node}/{name}: {}", view.status().why))
     }
 
     /// One word for each backend of a pool.
     pub(super) fn words_of(&self, pool: &str) -> Result<BTreeSet<String>, Refusal> {
-        let servers = || self.places().map(|place| &place.server);
         let word = |server: &PoolServer| match server.address {
             Some(address) if server.is_dynamic => address.to_string(),
             _ => server.name.clone(),
         };
-        let words: BTreeSet<_> = servers().filter(|server| server.pool == pool).map(word).collect();
+        let servers = self.known.all().map(|known| &known.server);
+        let words: BTreeSet<_> = servers.filter(|server| server.pool == pool).map(word).collect();
         if words.is_empty() {
-            let pools: BTreeSet<_> = servers().map(|server| &server.pool).collect();
-            let near = near(pool, pools).map(|pool| format!("--pool {pool}"));
+            let near = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
             return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
         }
         Ok(words)
     }
 
-    /// The turn that a word means, if it means a server of the pool.
-    pub(super) fn turn(&self, word: &str, pool: Option<&str>) -> Result<Option<FoundTurn>, Refusal> {
-        let namesakes: Vec<_> = self.by_name.get(word).into_iter().flatten().map(|it| &it.server).collect();
-        let own_word = match pool {
-            Some(pool) if are_several_machines(&namesakes) => format!("{pool}/{word}"),
+    pub(super) fn pools(&self) -> BTreeSet<&String> {
+        self.known.all().map(|known| &known.server.pool).collect()
+    }
+
+    /// The turn that a word means, if it means a server in the roll's scope.
+    pub(super) fn turn(&self, word: &str, scope: &RollScope) -> Result<Option<FoundTurn>, Refusal> {
+        let own_word = match &scope.pool {
+            Some(pool) if are_several_machines(&self.known.named(word)) => format!("{pool}/{word}"),
             _ => word.to_owned(),
         };
-        let meant = self.meant_by(&own_word);
-        let chosen: Vec<_> =
-            meant.iter().filter(|it| pool.is_none_or(|pool| it.server.pool == pool)).collect();
-        let Some(first) = chosen.first() else { return Ok(None) };
-        let endpoints: BTreeSet<_> = chosen.iter().filter_map(|place| place.endpoint()).collect();
-        if endpoints.is_empty() {
+        let meant = self.known.meant_by(&own_word);
+        let Some(first) = meant.iter().find(|known| scope.has(known)) else { return Ok(None) };
+        let TurnEndpoints { accepted, refused, unresolved } = TurnEndpoints::of(&meant, scope, self.fleet)?;
+        if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
             let name = shown::bare(&first.server.name);
             return Err(format!("the address of {name} is not known; add it to the shared list").into());
         }
-        for endpoint in &endpoints {
-            check_for_shell(endpoint)?;
-        }
-
-        let mut words = BTreeSet::from([own_word]);
-        let mut servers: BTreeSet<_> = meant.iter().map(|place| place.server.clone()).collect();
-        for twin in self.places().filter(|place| meant.iter().any(|own| own.is_at(place))) {
-            if servers.insert(twin.server.clone()) {
-                words.insert(self.word_for(twin));
-            }
-        }
-        let standing = self.standing(&servers);
-        let needs_room = match standing {
-            TurnStanding::Inherited => !self.usage(&servers).users.is_empty(),
-            _ => standing == TurnStanding::Working,
+        let mut found = FoundTurn {
+            turn: RollTurn { backend: word.into(), endpoints: accepted, ..RollTurn::default() },
+            own_word,
+            words: BTreeSet::new(),
+            servers: meant.iter().map(|known| known.server.clone()).collect(),
+            places: meant.iter().filter(|known| !known.server.is_dynamic).map(|it| place_of(it)).collect(),
+            required: BTreeSet::new(),
+            usage: ServerUsage::default(),
+            refused,
+            unresolved,
         };
-        let turn = RollTurn { backend: word.into(), endpoints: endpoints.into_iter().collect(), standing };
-        Ok(Some(FoundTurn { turn, words, servers, needs_room }))
+        if found.turn.endpoints.is_empty() {
+            found.turn.standing = TurnStanding::Skipped { why: self.why_refused(&found) };
+            return Ok(Some(found));
+        }
+        self.add_twins(&mut found, &meant);
+        found.usage = self.usage(&found.servers);
+        found.turn.standing = self.standing(&found);
+        let own = meant.iter().filter(|known| scope.has(known)).map(|known| known.server.clone()).collect();
+        if scope.pool.is_some() && self.usage(&own).is_used() {
+            found.required = own;
+        }
+        Ok(Some(found))
+    }
+
+    /// The present addresses of a turn that was found in an earlier survey.
+    pub(super) fn endpoints(&self, found: &FoundTurn, scope: &RollScope) -> Result<TurnEndpoints, Refusal> {
+        let mut servers = self.known.meant_by(&found.own_word);
+        for (pool, name) in &found.places {
+            servers.extend(self.known.named(name).into_iter().filter(|known| known.server.pool == *pool));
+        }
+        TurnEndpoints::of(&servers, scope, self.fleet)
+    }
+
+    /// Whether the list or a balancer still has a server of a turn.
+    pub(super) fn knows(&self, found: &FoundTurn) -> bool {
+        found.servers.iter().any(|server| !self.known.named(&server.name).is_empty())
     }
 
     /// Says who else keeps one of these servers out, by a drain or in the list.
@@ -159,62 +188,86 @@ impl<'a> Survey<'a> {
         None
     }
 
-    pub(super) fn usage(&self, servers: &BTreeSet<PoolServer>) -> Usage {
-        let mut usage = Usage::default();
-        for name in servers.iter().map(|server| &server.name).collect::<BTreeSet<_>>() {
-            let balancers = self.seen.of(name, false);
-            let view = self.fleet.look(name);
-            if balancers.is_empty() && view.state != BackendState::Ready {
-                usage.obstacles.push(with_reason(format!("{name} is {}", view.state), &view.why));
-            }
-            let pools = servers.iter().filter(|it| it.name == *name).map(|it| it.pool.as_str()).collect();
-            for at in &balancers {
-                usage.add(name, &pools, at);
-            }
+    /// Whether a source drains one of these servers, which has left its registry.
+    pub(super) fn has_left_source(&self, servers: &BTreeSet<PoolServer>) -> bool {
+        let orders = |server: &PoolServer| self.fleet.drains().status(&server.name).orders;
+        servers.iter().flat_map(orders).any(|order| sources::has_given(&order))
+    }
+
+    /// The balancers' use of a turn that was found in an earlier survey.
+    pub(super) fn usage_of(&self, found: &FoundTurn) -> ServerUsage {
+        let mut usage = self.usage(&found.servers);
+        if !found.required.is_empty() {
+            let mut required = self.usage(&found.required);
+            required.failing.append(&mut usage.failing);
+            required.pending.append(&mut usage.pending);
+            return required;
         }
         usage
     }
 
-    fn standing(&self, servers: &BTreeSet<PoolServer>) -> TurnStanding {
+    /// Whether some balancer is known to have one of these pools, even if it does not run.
+    pub(super) fn has_balancer_of(&self, pools: &BTreeSet<String>) -> bool {
+        self.seen.balancers().any(|(.., view)| view.pools.as_ref().is_some_and(|own| !own.is_disjoint(pools)))
+    }
+
+    fn usage(&self, servers: &BTreeSet<PoolServer>) -> ServerUsage {
+        let use_of = |name: &str| {
+            let view = self.fleet.look(name);
+            BackendUse { state: view.state, why: view.why, balancers: self.seen.of(name, None) }
+        };
+        let mut usage = ServerUsage::default();
+        usage.add(servers, &use_of);
+        usage
+    }
+
+    fn standing(&self, found: &FoundTurn) -> TurnStanding {
+        let FoundTurn { servers, usage, .. } = found;
         if let Some(why) = self.foreign_order(servers) {
             return TurnStanding::Skipped { why };
         }
         if keys_of(servers).iter().any(|key| !self.fleet.drains().status(key).orders.is_empty()) {
             return TurnStanding::Inherited;
         }
-        let usage = self.usage(servers);
         // A balancer that has not been heard may use the backend.
-        let has_silent =
-            !self.seen.silent.is_empty() || self.seen.balancers().any(|(.., view)| view.is_silent);
-        if has_silent || usage.has_backup || !usage.users.is_empty() {
+        let pools = found.pools();
+        let has_silent = !self.seen.silent.is_empty()
+            || self.seen.balancers().any(|(.., view)| view.is_silent && view.may_serve(&pools));
+        if has_silent || usage.is_used() {
             TurnStanding::Working
-        } else if !usage.obstacles.is_empty() {
+        } else if usage.obstacles().next().is_some() {
             TurnStanding::Down
-        } else if let Some(why) = usage.exceptions.last() {
+        } else if let Some(why) = usage.set_aside.last() {
             TurnStanding::Skipped { why: why.clone() }
         } else {
             TurnStanding::Working
         }
     }
 
-    fn places(&self) -> impl Iterator<Item = &Place> {
-        self.by_name.values().flatten()
+    /// Says why a turn has no address for the commands, and which balancers have its servers.
+    fn why_refused(&self, found: &FoundTurn) -> String {
+        let why = found.refused.first().cloned().unwrap_or_default();
+        let balancers = found.servers.iter().flat_map(|server| self.seen.of(&server.name, None));
+        let places: BTreeSet<_> = balancers.map(|at| at.place()).collect();
+        if places.is_empty() { why } else { format!("{why} (reported by {})", listed(places)) }
     }
 
-    fn meant_by(&self, word: &str) -> Vec<&Place> {
-        if let Some(namesakes) = self.by_name.get(word) {
-            return namesakes.iter().collect();
+    /// Adds the words for the turn's drain, and the other servers at its addresses.
+    fn add_twins(&self, found: &mut FoundTurn, meant: &[&KnownServer]) {
+        found.words.insert(found.own_word.clone());
+        for twin in self.known.all().filter(|known| meant.iter().any(|own| own.is_at(known))) {
+            if found.servers.insert(twin.server.clone()) {
+                found.words.insert(self.word_for(twin));
+            }
         }
-        let is_meant = |it: &&Place| it.server.is_meant_by(word) || it.address.as_deref() == Some(word);
-        self.places().filter(is_meant).collect()
     }
 
     /// The word that takes a server out, and no other machine.
-    fn word_for(&self, place: &Place) -> String {
-        let server = &place.server;
+    fn word_for(&self, known: &KnownServer) -> String {
+        let server = &known.server;
         let scope = if server.is_dynamic {
             server.scopes().last()
-        } else if self.by_name[&server.name].iter().all(|namesake| namesake.is_at(place)) {
+        } else if self.known.named(&server.name).iter().all(|namesake| namesake.is_at(known)) {
             None
         } else {
             server.scopes().next()
@@ -223,52 +276,17 @@ impl<'a> Survey<'a> {
     }
 }
 
-impl Place {
-    /// The list decides on the address in its pools, even if a balancer has not followed yet.
-    fn of(mut server: PoolServer, fleet: &Fleet) -> Self {
-        server.weight = None;
-        let entry = fleet.backends().get(&server.name).unwrap_or_default();
-        let is_listed = entry.pool.is_none() || entry.pools().any(|pool| pool == server.pool);
-        let address = match (&server.host, server.address) {
-            _ if is_listed && entry.address.is_some() => entry.address,
-            (Some(host), Some(address)) if !server.is_dynamic => Some(format!("{host}:{}", address.port())),
-            (_, address) => address.map(|address| address.to_string()),
-        };
-        Self { server, address }
+fn servers_of(view: &BalancerView) -> Vec<PoolServer> {
+    if !view.servers.is_empty() {
+        return view.servers.clone();
     }
-
-    fn is_at(&self, other: &Self) -> bool {
-        let is_same_text = self.address.is_some() && self.address == other.address;
-        is_same_text || (self.server.address.is_some() && self.server.address == other.server.address)
-    }
-
-    fn endpoint(&self) -> Option<RollEndpoint> {
-        let address = self.address.clone()?;
-        let host = match address.parse::<SocketAddr>() {
-            Ok(address) => address.ip().to_string(),
-            Err(_) => address.rsplit_once(':')?.0.to_owned(),
-        };
-        // Balancers give a server of DNS different names, so its address stands in.
-        let name = if self.server.is_dynamic { address.clone() } else { self.server.name.clone() };
-        Some(RollEndpoint { name, host, address })
-    }
+    // A large balancer sends only the names.
+    let members = view.members.iter();
+    members.flat_map(|(pool, names)| names.iter().map(|name| by_name(pool, name))).collect()
 }
 
-/// Any member may have written a name, and `ssh` hands its arguments to another shell, however they were quoted here.
-fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
-    for text in [&endpoint.name, &endpoint.host, &endpoint.address] {
-        let is_address = text.parse::<SocketAddr>().is_ok() || text.parse::<IpAddr>().is_ok();
-        if !is_address && (text.starts_with('-') || !text.chars().all(is_plain)) {
-            return Err(Refusal::Fault(format!(
-                "backend {}: a shell or a command could misread {}; use only A-Z a-z 0-9 . _ : - in its name and \
-                 host, and no - in front",
-                shown::quoted(&endpoint.name),
-                shown::quoted(text)
-            )));
-        }
-    }
-    Ok(())
+fn place_of(known: &KnownServer) -> (String, String) {
+    (known.server.pool.clone(), known.server.name.clone())
 }
 
 /// The keys of all orders that could apply to these servers.

@@ -202,11 +202,12 @@ impl SourceFollower {
         }
         // A new order would replace the one that an operator has given while the nodes were asked.
         for name in unused.iter().chain(&ready).filter(|name| fleet.drains().status(name).orders.is_empty()) {
-            let pool = fleet.backends().get(name).and_then(|entry| entry.pool).unwrap_or_default();
+            let entry = fleet.backends().get(name).unwrap_or_default();
             // The floor does not bound a removal. But a backend that fails here may be all that works elsewhere.
             let drain = Drain {
                 below_floor: ready.binary_search(name).is_ok(),
-                ..Drain::new(pool, &self.author, "it has left its source")
+                pools: entry.pools().map(Into::into).collect(),
+                ..Drain::new(entry.pool.unwrap_or_default(), &self.author, "it has left its source")
             };
             fleet.drains().start(name, drain)?;
             self.draining.remove(name);

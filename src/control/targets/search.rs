@@ -9,8 +9,11 @@ use std::collections::BTreeSet;
 use super::{OrderTarget, Purpose, TakesOut, taking, targets_of, twins};
 use crate::{
     NodeId,
-    control::Service,
-    lb::{Fleet, PoolServer, fleet::FloorAnswers},
+    control::{
+        Service,
+        servers::{KnownServer, KnownServers},
+    },
+    lb::{Backend, Fleet, PoolServer, fleet::FloorAnswers},
 };
 
 pub(super) struct ServerSearch<'a> {
@@ -23,7 +26,7 @@ pub(super) struct ServerSearch<'a> {
 
 pub(super) struct FoundServers {
     /// The servers that the words mean at any balancer or in the list, with all others of the same names.
-    pub(super) all: BTreeSet<PoolServer>,
+    pub(super) servers: KnownServers,
     /// The nodes whose answer is missing.
     pub(super) silent: BTreeSet<NodeId>,
     pub(super) floors: FloorAnswers,
@@ -55,7 +58,7 @@ impl ServerSearch<'_> {
             self.follow_up(&servers, &names, &mut answers).await;
         }
         servers.append(&mut answers.namesakes);
-        FoundServers { all: self.with_list(servers, &names), silent, floors: answers.floors }
+        FoundServers { servers: self.with_list(servers, &names), silent, floors: answers.floors }
     }
 
     /// Sends all questions at once that the order needs if it means these servers.
@@ -115,38 +118,35 @@ impl ServerSearch<'_> {
     /// The names of these servers, and of the listed backends that the words mean.
     fn names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
-        names.extend(self.words.iter().filter(|word| !self.listed(word).is_empty()).cloned());
+        names.extend(self.words.iter().filter(|word| self.entry(word).address.is_some()).cloned());
         // Only a word that is no name costs a search of the list.
         let others: Vec<_> = self.words.iter().filter(|word| !names.contains(*word)).collect();
         if !others.is_empty() {
             names.extend(self.fleet.backends().select(|name, it| {
-                let means = |server: &PoolServer, word: &String| {
-                    server.is_meant_by(word) || it.entry.address.as_ref() == Some(word)
-                };
-                let is_meant = |server: &PoolServer| others.iter().any(|word| means(server, word));
-                it.entry.servers(name).iter().any(is_meant).then(|| name.to_owned())
+                let mut servers =
+                    it.entry.servers(name).into_iter().map(|server| KnownServer::new(server, &it.entry));
+                let is_meant = servers.any(|server| others.iter().any(|word| server.is_meant_by(word)));
+                is_meant.then(|| name.to_owned())
             }));
         }
         names
     }
 
     /// Adds the listed servers of these names to those of the balancers.
-    fn with_list(&self, servers: BTreeSet<PoolServer>, names: &BTreeSet<String>) -> BTreeSet<PoolServer> {
-        // The list decides on the address in its pools, even if a balancer has not followed yet.
-        let as_listed = |server: &PoolServer| {
-            self.listed(&server.name).into_iter().find(|it| it.pool.is_empty() || it.pool == server.pool)
-        };
-        let follow = |server: PoolServer| match as_listed(&server) {
-            Some(PoolServer { address, host, .. }) => {
-                PoolServer { address: address.or(server.address), host, ..server }
-            }
-            None => server,
-        };
-        servers.into_iter().map(follow).chain(names.iter().flat_map(|name| self.listed(name))).collect()
+    fn with_list(&self, servers: BTreeSet<PoolServer>, names: &BTreeSet<String>) -> KnownServers {
+        let mut known = KnownServers::default();
+        for server in servers {
+            let entry = self.entry(&server.name);
+            known.add(server, &entry);
+        }
+        for name in names {
+            known.add_listed(name, &self.entry(name));
+        }
+        known
     }
 
-    fn listed(&self, name: &str) -> Vec<PoolServer> {
-        self.fleet.backends().get(name).unwrap_or_default().servers(name)
+    fn entry(&self, name: &str) -> Backend {
+        self.fleet.backends().get(name).unwrap_or_default()
     }
 }
 

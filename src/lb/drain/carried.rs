@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, RwLock};
 
+use super::Order;
 use super::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
 use super::program::ProgramLoad;
 use crate::map::views::Views;
@@ -60,6 +61,24 @@ impl Locals {
         let runs = |balancer: &BalancerView| balancer.status().condition != BalancerCondition::Stopped;
         let outlasts = self.left_with_requests.load(SeqCst) || read(&self.balancers).values().any(runs);
         self.is_announced.load(SeqCst).then_some(outlasts)
+    }
+
+    /// The only pools to which the node's balancers send requests, if they take all their backends from the shared list.
+    ///
+    /// A balancer's own configuration may have any backend, in a section that no other node knows.
+    pub(super) fn only_pools(&self) -> Option<BTreeSet<String>> {
+        let balancers = read(&self.balancers);
+        if balancers.is_empty() || self.program.is_counting() {
+            return None;
+        }
+        let mut pools = BTreeSet::new();
+        for balancer in balancers.values() {
+            if !balancer.follows_only_list {
+                return None;
+            }
+            pools.extend(balancer.pools.clone()?);
+        }
+        Some(pools)
     }
 
     pub(crate) fn set_hold(&self, target: &Arc<str>, why: Option<String>) {
@@ -193,8 +212,8 @@ impl Locals {
         }
     }
 
-    /// The load on a target, as far as it bears on the order with this id.
-    pub(super) fn stand(&self, target: &str, order: &str) -> LocalLoad {
+    /// The load on a target, as far as it bears on this order.
+    pub(super) fn stand(&self, target: &str, order: &Order) -> LocalLoad {
         let program = self.program.counted(target);
         let balancers = read(&self.balancers);
         let of_program = program.map(|count| {
@@ -209,7 +228,7 @@ impl Locals {
             });
         if let Some(answer) = answers.chain(of_program).reduce(DrainAnswer::and) {
             let counts = balancers.values().filter_map(|balancer| Some(balancer.carried.get(target)?.open));
-            let answer = answer.and(self.answer_of_disk(order));
+            let answer = answer.and(self.answer_of_disk(&order.id));
             return LocalLoad::Has { open: counts.chain(program).sum(), answer };
         }
         if !balancers.is_empty() {

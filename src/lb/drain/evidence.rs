@@ -6,6 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::{Drain, Order};
+
 /// A balancer's load on one backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(
@@ -240,8 +242,8 @@ pub struct BalancerView {
     /// The draining backends to which requests can still begin, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lingering: BTreeMap<String, String>,
-    /// The drained backends that an old worker may still use although it has left them alone for a while, each with
-    /// that worker's description. A strict wait goes on until it has exited.
+    /// The backends whose drain an old worker lacks, each with that worker's description. Such a backend is drained once
+    /// the worker has left it alone for a while, but a strict wait goes on until the worker has exited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<String, String>,
     /// The drained backends for which the evidence proves less than usual, each with the reason.
@@ -259,9 +261,14 @@ pub struct BalancerView {
     /// The balancer's servers. Other nodes get them only up to a few thousand.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<PoolServer>,
-    /// The pools from which the balancer can take backends; `None` if that is not known. They are not sent to other nodes.
-    #[serde(skip)]
+    /// The pools from which the balancer can take backends; `None` if that is not known. A silent balancer without a report
+    /// holds up only the drains in these pools.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pools: Option<BTreeSet<String>>,
+    /// The balancer takes all its backends from the shared list. If its node is lost, it holds up only the drains in its
+    /// `pools`.
+    #[serde(skip)]
+    pub follows_only_list: bool,
     /// The [ids](super::Order::id) of the latest orders that were known before the balancer was read. The report confirms
     /// no other drain, not even by lacking its backend. With `None`, it counts for all.
     #[serde(skip)]
@@ -296,9 +303,27 @@ impl BalancerView {
         target.contains(['/', ':']) && self.servers.iter().any(|server| server.has_scope(target))
     }
 
+    /// Whether the balancer can have backends of one of these pools.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn may_serve(&self, pools: &BTreeSet<String>) -> bool {
+        !are_apart(pools, self.pools.as_ref())
+    }
+
+    /// Whether the balancer has never answered, and cannot serve the pools of a drain.
+    pub(crate) fn is_unconcerned(&self, target: &str, drain: &Drain) -> bool {
+        self.is_silent
+            && self.carried.is_empty()
+            && are_apart(&drain.pools, self.pools.as_ref())
+            && !self.servers.iter().any(|server| server.is_meant_by(target))
+    }
+
     /// The balancer's answer on one order for `target`.
-    pub(super) fn answer_on(&self, target: &str, order: &str) -> Option<DrainAnswer> {
-        let is_outdated = !self.is_silent && self.read_after.as_ref().is_some_and(|ids| !ids.contains(order));
+    pub(super) fn answer_on(&self, target: &str, order: &Order) -> Option<DrainAnswer> {
+        if self.is_unconcerned(target, &order.drain) {
+            return None;
+        }
+        let is_outdated =
+            !self.is_silent && self.read_after.as_ref().is_some_and(|ids| !ids.contains(&order.id));
         match self.answer(target) {
             None | Some(DrainAnswer::Drained) if is_outdated => {
                 Some(DrainAnswer::Open { count: 0, why: None })
@@ -340,4 +365,11 @@ impl BalancerView {
             (None, None) => BalancerStatus::default(),
         }
     }
+}
+
+/// Whether a backend's `pools` are known to be none of those that a balancer `serves`.
+pub(super) fn are_apart(pools: &BTreeSet<String>, serves: Option<&BTreeSet<String>>) -> bool {
+    // A backend without a pool may be in any.
+    let is_known = !pools.is_empty() && !pools.contains("");
+    is_known && serves.is_some_and(|serves| serves.is_disjoint(pools))
 }

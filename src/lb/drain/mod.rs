@@ -79,6 +79,9 @@ pub struct Drain {
     /// The time of the order that this one repeats, in milliseconds since 1970. The deadline counts from then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) repeats: Option<u64>,
+    /// All pools in which the order's author has found the target. Empty if they are not known.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) pools: BTreeSet<String>,
 }
 
 /// Settings of a [`Drains`] table. Use the same on all nodes.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::carried::{LocalLoad, Locals};
+use super::evidence::are_apart;
 use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
@@ -50,6 +51,9 @@ pub(crate) struct Progress {
     /// The reason why `done` proves less than usual.
     #[serde(skip_serializing_if = "Option::is_none")]
     caveat: Option<String>,
+    /// In a node's report on itself, the only pools that its balancers can serve.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pools: Option<BTreeSet<String>>,
 }
 
 /// The open requests of the processes that had this node before, by target. A missing target is unknown.
@@ -232,7 +236,8 @@ impl Drained {
         if target.is_none()
             && let Some(outlasts) = self.locals.outlasts_node()
         {
-            let of_node = Progress { outlasts, apart: !outlasts, ..Progress::default() };
+            let pools = self.locals.only_pools();
+            let of_node = Progress { outlasts, apart: !outlasts, pools, ..Progress::default() };
             if self.reported(OF_NODE) != of_node {
                 self.progress.report(OF_NODE, &of_node, None);
             }
@@ -281,7 +286,7 @@ impl Drained {
     /// Reports progress from the local load, if that is counted. Returns whether the report changed.
     fn report_load(&mut self, target: &Arc<str>, is_due: bool, now: Moment) -> bool {
         let Some(order) = self.newest(target) else { return false };
-        let load = self.locals.stand(target, &self.orders[target][&order].order.id);
+        let load = self.locals.stand(target, &self.orders[target][&order].order);
         let order = Some(order);
         let held = self.locals.hold(target);
         let reported = self.reported(target);
@@ -301,11 +306,8 @@ impl Drained {
                     if let DrainAnswer::Unknown { because } = answer { Some(because) } else { None };
                 let old_worker = self.locals.note_on(target, |view| &view.old_workers);
                 let caveat = self.locals.note_on(target, |view| &view.caveats);
-                let outlasts = !done;
-                (
-                    Progress { order, open, done, apart: false, outlasts, held, unknown, old_worker, caveat },
-                    Use::Has,
-                )
+                let counted = Progress { order, open, done, outlasts: !done, ..Progress::default() };
+                (Progress { held, unknown, old_worker, caveat, ..counted }, Use::Has)
             }
         };
         self.uses.insert(Arc::clone(target), used);
@@ -532,6 +534,11 @@ impl Drained {
             let outlasts =
                 (of_order && progress.outlasts) || of_node.map_or(self.doubts_leavers, |own| own.outlasts);
             if peer.standing == Liveness::Left && !outlasts {
+                continue;
+            }
+            let pools = of_node.and_then(|own| own.pools.as_ref());
+            let is_unconcerned = || orders.values().all(|stored| are_apart(&stored.order.drain.pools, pools));
+            if !peer.is_here() && !of_order && is_unconcerned() {
                 continue;
             }
             let done = of_order && progress.done;

@@ -188,6 +188,17 @@ impl Fleet {
         allowed
     }
 
+    /// Whether a listed `HOST:PORT` lies in the allowed networks; `None` until its host's first lookup has ended.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn allows_address(&self, text: &str) -> Option<bool> {
+        let networks = &self.0.local.networks;
+        if networks.is_empty() {
+            return Some(true);
+        }
+        let resolved = super::Names::new(self).lookup(text)?;
+        Some(resolved.iter().any(|at| network::allows(networks, at.ip())))
+    }
+
     /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains that it has now, and
     /// follows only its own checks and breakers. Drains that it does not obey name it. Needs no network. Returns whether
     /// the node was not frozen yet.

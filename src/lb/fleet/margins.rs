@@ -9,7 +9,7 @@ use super::everywhere::{FLOOR, MARGINS, SERVERS};
 use super::record::BalancerRecord;
 use super::records::{BalancerRecords, MemberRecord};
 use crate::lb::steering::{BackendCounts, SeatState, Taken, pools_of};
-use crate::lb::{BackendState, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
+use crate::lb::{BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
 use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus};
 
 /// The wait for a live node, besides the round trips. A loaded machine must not cause a refusal.
@@ -28,6 +28,8 @@ pub(crate) struct PoolChange {
     pub(crate) removed: Vec<Taken>,
     /// The backends that join a pool of the shared list.
     pub(crate) added: Vec<(String, String)>,
+    /// The order's own floors, which apply beside those of the balancers.
+    pub(crate) floors: FloorRules,
 }
 
 impl PoolChange {
@@ -86,17 +88,6 @@ impl Fleet {
         &self,
         cluster: &Cluster,
         change: &PoolChange,
-        answers: FloorAnswers,
-    ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
-        let (margins, silent) = self.margins_at_each(cluster, change, answers).await;
-        (tightest(margins), silent)
-    }
-
-    /// The margins of the pools at every node after an order, and the live nodes whose answer is missing.
-    pub(crate) async fn margins_at_each(
-        &self,
-        cluster: &Cluster,
-        change: &PoolChange,
         mut answers: FloorAnswers,
     ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
         if change.losses().next().is_none() {
@@ -117,7 +108,10 @@ impl Fleet {
             all.extend(self.margins_at_balancers(&change.taken, &change.removed));
         }
         let gained = self.gained(change);
-        (all.into_iter().map(|margin| with_gains(margin, &gained)).collect(), silent)
+        for margin in &mut all {
+            margin.raise_floor(change.floors.for_orders(&margin.pool));
+        }
+        (tightest(all.into_iter().map(|margin| with_gains(margin, &gained)).collect()), silent)
     }
 
     /// Returns the margins that the nodes' records give. Asks the nodes whose records do not suffice, unless they are in

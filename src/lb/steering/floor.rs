@@ -129,7 +129,7 @@ pub struct FloorRules {
 }
 
 impl FloorRules {
-    pub(in crate::lb) fn for_orders(&self, pool: &str) -> MinReady {
+    pub(crate) fn for_orders(&self, pool: &str) -> MinReady {
         self.pools.get(pool).copied().unwrap_or(self.orders)
     }
 
@@ -186,17 +186,19 @@ impl BackendCounts {
 
     /// Tests an order against the floor. Commands and balancers both decide by this.
     pub(crate) fn margin(self, pool: &str, floor: MinReady, taken: Self) -> PoolMargin {
-        let floor = floor.of(self.size);
         let remaining = self.remaining(taken);
         let is_loss = remaining < self.remaining(Self::default());
-        PoolMargin {
+        let mut margin = PoolMargin {
             pool: pool.into(),
             size: self.size,
-            floor,
+            floor: 0,
             remaining,
-            crosses_floor: is_loss && remaining < floor,
+            crosses_floor: false,
             is_last: remaining == 0 && (is_loss || taken.allowed == self.allowed),
-        }
+            loses_nothing: !is_loss,
+        };
+        margin.raise_floor(floor);
+        margin
     }
 }
 

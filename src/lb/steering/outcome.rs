@@ -70,6 +70,18 @@ pub struct PoolMargin {
     pub crosses_floor: bool,
     /// The backend is the last one of the pool that takes requests.
     pub is_last: bool,
+    /// As many backends work without it, because it is a backup or is down. Earlier releases do not say so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) loses_nothing: bool,
+}
+
+impl PoolMargin {
+    /// Tests the order against a further floor.
+    pub(crate) fn raise_floor(&mut self, floor: super::MinReady) {
+        let floor = floor.of(self.size);
+        self.floor = self.floor.max(floor);
+        self.crosses_floor |= !self.loses_nothing && self.remaining < floor;
+    }
 }
 
 impl fmt::Display for PoolMargin {

@@ -44,6 +44,22 @@ pub(crate) async fn message(stream: &mut BufReader<TcpStream>) -> io::Result<Opt
     Ok(Some((head, String::from_utf8_lossy(&body).into_owned())))
 }
 
+/// Opens upgraded connections through a balancer until one reaches the backend.
+pub(crate) async fn websocket(front: SocketAddr, backend: &str) -> BufReader<TcpStream> {
+    // HAProxy compares the backend's answer with the key.
+    let request = "GET / HTTP/1.1\r\nHost: test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+        Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    for _ in 0..200 {
+        let mut stream = BufReader::new(TcpStream::connect(front).await.unwrap());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let (head, _) = message(&mut stream).await.unwrap().unwrap();
+        if head.contains(&format!("x-backend: {backend}")) {
+            return stream;
+        }
+    }
+    panic!("no WebSocket reaches {backend}");
+}
+
 /// A backend that answers with its name.
 #[derive(Clone)]
 pub(crate) struct Backend {
@@ -136,7 +152,8 @@ impl Backend {
 
     /// Accepts an upgrade, names this backend in a header, and returns every byte that follows.
     async fn echo(&self, stream: BufReader<TcpStream>) -> io::Result<()> {
-        let head = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket";
+        let head = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+            Sec-WebSocket-Accept: ICX+Yqv66kxgM0FcWaLWlFLwTAI=";
         let (mut from, mut to) = tokio::io::split(stream);
         to.write_all(format!("{head}\r\nX-Backend: {}\r\n\r\n", self.name).as_bytes()).await?;
         tokio::io::copy(&mut from, &mut to).await.map(drop)

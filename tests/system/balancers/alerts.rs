@@ -34,6 +34,7 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("PhalanxStateUnsaved", json!({"node_id": "lb-2"})),
         ("PhalanxDrainOld", json!({"backend": "web-1"})),
         ("PhalanxDrainUnknown", json!({})),
+        ("PhalanxRollStopped", json!({"backend": "left"})),
         ("PhalanxBalancerUnreachable", at_lb_1("misplaced")),
         ("PhalanxBalancerRefusing", at_lb_1("operator")),
         ("PhalanxBalancerOutdated", at_lb_1("unloaded")),
@@ -120,6 +121,8 @@ fn give_orders(desk: &Desk, agent: &Agent, listening: SocketAddr) {
         assert_eq!(outcome.code, Some(0), "{arguments:?}\n{}{}", outcome.out, outcome.err);
     };
     order(&["drain", "web-1", "--below-floor"]);
+    // No roll begins beside these balancers, so the test writes the drain that one would leave.
+    order(&["set", "drain", "left", r#"{"proxy_name":"web","who":"roll 0a1b2c3d of alice"}"#, "--json"]);
     for (name, address, pool) in [
         ("up", listening, ODD_POOL),
         ("down-1", reserved_port(), ODD_POOL),

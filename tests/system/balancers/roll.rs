@@ -2,6 +2,9 @@
 //!
 //! Files hold the roll's commands, so that a test decides when each step ends.
 
+mod pools;
+mod ssh;
+
 use std::{
     fs,
     net::{SocketAddr, TcpStream},
@@ -17,7 +20,7 @@ use crate::support::{
     balancers::{
         Program,
         host::REST,
-        http::{Backend, Client, Load},
+        http::{Backend, Client, Load, websocket},
     },
     ports::{reserved_port, reserved_udp_port},
     process::{Process, alone},
@@ -26,7 +29,6 @@ use crate::support::{
 };
 
 const NAMES: [&str; 4] = ["web-1", "web-2", "web-3", "web-4"];
-const FRONTS: [&str; 3] = ["haproxy", "nginx", "hyper"];
 /// The file `NAME.down` exists from the beginning of a deploy until the test has restarted that backend.
 const RUN: &str = r#"touch "$BACKEND.down"; while [ -e "$BACKEND.hold" ]; do sleep 0.05; done"#;
 const READY: &str = r#"test ! -e "$BACKEND.down""#;
@@ -35,9 +37,11 @@ const ROLL: [&str; 8] = ["--pool", "web", "--run", RUN, "--ready", READY, "--ste
 struct Fleet {
     load: Vec<Load>,
     restarts: Vec<JoinHandle<()>>,
-    /// The agents of HAProxy and of nginx.
+    /// The agent of each of the `programs`.
     agents: Vec<Agent>,
-    programs: [Program; 2],
+    programs: Vec<Program>,
+    /// The name and the address of each balancer.
+    fronts: Vec<(&'static str, SocketAddr)>,
     _proxy: Process,
     backends: Vec<Backend>,
     desk: Desk,
@@ -45,18 +49,24 @@ struct Fleet {
 
 impl Fleet {
     async fn start(size: usize) -> Option<Self> {
+        Self::start_with(size, |_, _| Some(())).await
+    }
+
+    /// `prepare` may edit the configurations of HAProxy and nginx, and add programs.
+    async fn start_with(size: usize, prepare: fn(&Desk, &mut Vec<Program>) -> Option<()>) -> Option<Self> {
         let desk = Desk::new();
         let mut backends = Vec::new();
         for name in &NAMES[..size] {
             backends.push(Backend::start(name).await);
         }
-        let mut programs = [Program::haproxy(&desk, FRONTS[0], &backends)?, Program::nginx(&desk)?];
+        let mut programs = vec![Program::haproxy(&desk, "haproxy", &backends)?, Program::nginx(&desk)?];
         // The last section has only web-1, and a roll does not empty it.
         desk.append("haproxy.cfg", &format!("    server web-2 {}\n", backends[1].address));
-        let ports = [reserved_udp_port(), reserved_udp_port()];
+        prepare(&desk, &mut programs)?;
+        let ports = [(); 3].map(|()| reserved_udp_port());
         let seeds = format!("seeds = ['{}', '{}']", ports[0], ports[1]);
         let mut agents = Vec::new();
-        for ((name, port), program) in ["lb-1", "lb-2"].into_iter().zip(ports).zip(&programs) {
+        for ((name, port), program) in ["lb-1", "lb-2", "lb-3"].into_iter().zip(ports).zip(&programs) {
             desk.configure(name, &format!("bind-port = {}\n{seeds}", port.port()), &program.table);
             agents.push(desk.start_configured(name).await);
         }
@@ -71,10 +81,12 @@ impl Fleet {
         for program in &mut programs {
             program.start().await;
         }
-        let fronts = FRONTS.into_iter().zip([programs[0].front, programs[1].front, hyper]);
-        let load = fronts.map(|(name, front)| Load::paced(REST, || Client::new(name, front))).collect();
+        let mut fronts: Vec<_> = programs.iter().map(|program| (program.name, program.front)).collect();
+        fronts.push(("hyper", hyper));
+        let load =
+            fronts.iter().map(|(name, front)| Load::paced(REST, || Client::new(name, *front))).collect();
         let restarts = backends.iter().map(|backend| restart_on_deploy(&desk, backend.clone())).collect();
-        let fleet = Self { load, restarts, agents, programs, _proxy: proxy, backends, desk };
+        let fleet = Self { load, restarts, agents, programs, fronts, _proxy: proxy, backends, desk };
         fleet.all_are_used().await;
         fleet.faults(); // from before the balancers had their backends
         Some(fleet)
@@ -85,7 +97,9 @@ impl Fleet {
         for backend in &self.backends {
             let what = format!("every balancer uses {}", backend.name);
             until(&what, || {
-                FRONTS.iter().all(|front| backend.last(front).is_some_and(|last| last.begun > since))
+                self.fronts
+                    .iter()
+                    .all(|(front, _)| backend.last(front).is_some_and(|last| last.begun > since))
             })
             .await;
         }
@@ -180,6 +194,59 @@ async fn two_rolls_at_once_and_a_release_that_never_becomes_ready_lose_no_reques
     fleet.has_lost_nothing().await;
     fleet.roll("carol", 0, &["--at-once", "3"]).ends(0, "rolled 4 of 4").await;
     fleet.has_lost_nothing().await;
+}
+
+/// Lets each balancer pass `WebSockets` on, and keep a client with the cookie `S` at one backend. Adds Envoy.
+fn with_websockets_and_cookies(desk: &Desk, programs: &mut Vec<Program>) -> Option<()> {
+    programs.push(Program::envoy(desk)?);
+    let edit = |file: &str, from: &str, to: &str| {
+        assert!(desk.read(file).contains(from), "{file} lacks {from:?}");
+        desk.write(file, desk.read(file).replacen(from, to, 1));
+    };
+    edit("haproxy.cfg", "    server web-1 ", "    cookie S insert indirect\n    server web-1 ");
+    for (name, rest) in [("web-1", "    server web-2"), ("web-2", "    server-template")] {
+        edit("haproxy.cfg", &format!("\n{rest}"), &format!(" cookie {name}\n{rest}"));
+    }
+    let upgrade = "proxy_set_header Connection $http_connection; proxy_set_header Upgrade $http_upgrade;";
+    edit("nginx.conf", r#"proxy_set_header Connection "";"#, upgrade);
+    edit(
+        "nginx.conf",
+        "    include",
+        "    map $cookie_S $sticky { '' $request_id; default $cookie_S; }\n    include",
+    );
+    edit("upstream.conf.tmpl", "{\n", "{\n    hash $sticky consistent;\n");
+    edit("upstream.conf.tmpl", "elif backend.unhealthy %} backup", "elif backend.unhealthy %} down");
+    edit(
+        "envoy.yaml",
+        "stat_prefix: front",
+        "stat_prefix: front\n          upgrade_configs: [{ upgrade_type: websocket }]",
+    );
+    edit("envoy.yaml", "timeout: 0s", "timeout: 0s, hash_policy: [{ cookie: { name: S } }]");
+    edit("envoy.yaml", "type: EDS", "type: EDS\n    lb_policy: RING_HASH");
+    Some(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_with_websockets_and_sticky_cookies_rolls_behind_all_balancers_and_loses_no_request() {
+    let Some(mut fleet) = Fleet::start_with(2, with_websockets_and_cookies).await else { return };
+    let mut sockets = Vec::new();
+    for (name, front) in fleet.fronts.clone() {
+        for backend in &NAMES[..2] {
+            sockets.push(websocket(front, backend).await);
+            let sticky = || Client::new(name, front).with_header(&format!("Cookie: S={backend}"));
+            fleet.load.push(Load::paced(REST * 5, sticky));
+        }
+    }
+    let said = fleet.roll("alice", 0, &["--then-close", "8"]).ends(0, "rolled 2 of 2").await.out;
+    for place in ["lb-2/nginx", "lb-3/envoy"] {
+        assert_eq!(said.matches(&format!("  {place} cannot close connections: ")).count(), 2, "{said}");
+    }
+    assert_eq!(said.matches("in use at 4 balancers").count(), 2, "{said}");
+    fleet.has_lost_nothing().await;
+
+    let drain =
+        fleet.desk.fails(&fleet.agents[0], &["drain", "web-1", "--then-close", "0", "--wait", "3"], 1);
+    assert!(drain.contains("web-1 is not drained"), "{drain}");
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -270,6 +270,24 @@ async fn a_released_node_carries_the_claim_of_a_roll_and_obeys_its_drains() {
 }
 
 #[tokio::test]
+async fn the_roll_of_each_version_runs_at_the_agent_of_the_other() {
+    let Some([old, new]) = programs() else { return };
+    for (client, server) in [(&old, &new), (&new, &old)] {
+        let desk = Desk::new();
+        if !knows(&desk, &old, "roll") {
+            run(&desk, &old, "roll --pool web", 2);
+            return;
+        }
+        let _agent = start(&desk, server, "lb-1", None).await;
+        for number in 1..=2 {
+            run(&desk, client, &format!("backends add web-{number} 10.0.0.{number}:80 --pool web"), 0);
+        }
+        let said = run(&desk, client, "roll --pool web --run true --ready true --steady 0", 0);
+        assert!(said.contains("rolled 2 of 2"), "{said}");
+    }
+}
+
+#[tokio::test]
 async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
     let Some([old, new]) = programs() else { return };
     let orders = ["disable web-1 --why disk", "weight web-1 7", "backends add web-1 10.0.0.2:80"];

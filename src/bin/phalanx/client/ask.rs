@@ -103,7 +103,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Export => Request::Export {},
         Ask::Apply(options) => Request::Apply(apply::request(&options)),
         Ask::Sources => Request::Sources {},
-        Ask::Roll(options) => roll::request(&options),
+        Ask::Roll(options) => roll::request(&options)?,
         Ask::Drain { which, why, wait, then_close, strict, lasts, force, floor: Floor { below_floor } } => {
             let wait = waited(wait, then_close).as_ref().map(millis);
             let lasts = lasts.as_ref().map(millis);

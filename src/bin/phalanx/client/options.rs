@@ -1,6 +1,6 @@
 //! Arguments and help texts of the agent and of the commands that talk to it.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand};
 use phalanx::lb::{MinReady, Rate};
@@ -202,11 +202,12 @@ Examples:
     /// Deploy to one backend after the other, without losing a request
     ///
     /// For each backend: wait for room above the floor, drain it, run --run, wait until --ready passes, undrain it, and
-    /// wait until every balancer uses it. The commands run here, and get `BACKEND`, `BACKEND_HOST` and `BACKEND_ADDRESS`.
-    /// The first failure stops the roll. The exit code is 5 if that leaves a backend out of use.
-    #[command(after_help = "\
-Example:
-  phalanx roll --pool web --run 'ssh \"$BACKEND_HOST\" deploy v2' --ready 'curl -fs \"http://$BACKEND_ADDRESS/health\"'")]
+    /// wait until it has stayed ready in use. The commands run here without a terminal, and get `BACKEND`, `BACKEND_HOST` and
+    /// `BACKEND_ADDRESS`. The first failure stops the roll. The exit code is 5 if that leaves a backend out of use.
+    #[command(after_help = r#"Example:
+  phalanx roll --pool web --why v2 \
+    --run 'ssh -o BatchMode=yes "$BACKEND_HOST" deploy v2' \
+    --ready 'curl -fsS -m 2 -o /dev/null "http://$BACKEND_ADDRESS/health"'"#)]
     Roll(RollOptions),
     /// Switch a backend on again
     #[command(after_help = "Example:\n  phalanx enable web-1")]
@@ -518,19 +519,20 @@ pub(crate) struct RollOptions {
     /// The shell command that succeeds while the backend can take requests; it runs every second
     #[arg(long, value_name = "COMMAND")]
     pub(crate) ready: String,
-    /// How long --ready must pass without a failure. Default: 10s
+    /// How long --ready must pass without a failure, before the backend returns and again after. Default: 10s
     #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
     pub(crate) steady: Option<std::time::Duration>,
-    /// The backends that must keep working at every balancer, as a number or a share. Default: 50%
+    /// The backends that must keep working at every balancer, as a number or a share. Repeat it as POOL=COUNT for single
+    /// pools. Default: 50%
     #[arg(long, value_name = "COUNT")]
-    pub(crate) min_ready: Option<MinReady>,
+    pub(crate) min_ready: Vec<PoolFloor>,
     /// How many backends may be out at once; the first always goes alone. Default: 1
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) at_once: Option<u16>,
     /// The limit of each step. Default: 10m
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) wait: Option<std::time::Duration>,
-    /// End the connections that are still open after this long of a drain, where the balancer can
+    /// End the connections that are still open after this long of a drain. Where a balancer cannot, deploy anyway
     #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
     pub(crate) then_close: Option<std::time::Duration>,
     /// Wait until a balancer's old workers have exited, even if they leave the backend alone
@@ -542,6 +544,33 @@ pub(crate) struct RollOptions {
     /// Show the order of the backends and the commands, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
+}
+
+/// A value of a roll's `--min-ready`: `COUNT` for all pools, or `POOL=COUNT`.
+#[derive(Clone, Debug)]
+pub(crate) struct PoolFloor {
+    pub(crate) pool: Option<String>,
+    pub(crate) floor: MinReady,
+}
+
+impl FromStr for PoolFloor {
+    type Err = phalanx::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.rsplit_once('=') {
+            Some((pool, floor)) => Ok(Self { pool: Some(pool.into()), floor: floor.parse()? }),
+            None => Ok(Self { pool: None, floor: text.parse()? }),
+        }
+    }
+}
+
+impl fmt::Display for PoolFloor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(pool) = &self.pool {
+            write!(f, "{pool}=")?;
+        }
+        f.write_str(serde_json::json!(self.floor).to_string().trim_matches('"'))
+    }
 }
 
 fn label(text: &str) -> Result<(String, String), &'static str> {

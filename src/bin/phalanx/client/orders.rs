@@ -57,7 +57,11 @@ fn order_text(order: &OrderPart) -> String {
 }
 
 pub(super) fn ended(answer: &Undrained) -> impl Iterator<Item = String> {
-    answer.orders.iter().map(|order| format!("  this ends {}", order_text(order)))
+    let orders = answer.orders.iter().map(|order| format!("  this ends {}", order_text(order)));
+    let rolls = answer.rolls.iter().map(|roll| {
+        format!("  {roll} is running there, and stops; drain {} again if it is not ready", answer.backend)
+    });
+    orders.chain(rolls)
 }
 
 /// Names the pool of a margin.

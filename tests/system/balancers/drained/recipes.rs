@@ -10,7 +10,7 @@ use crate::support::{
     balancers::{
         Program,
         host::{Host, end_request},
-        http::message,
+        http::websocket,
     },
     wait::until,
 };
@@ -56,19 +56,6 @@ async fn follow_weights(recipe: Recipe) {
     .await;
 }
 
-/// Opens upgraded connections until one reaches the backend.
-async fn websocket(host: &Host, backend: &str) -> BufReader<TcpStream> {
-    for _ in 0..200 {
-        let request = "GET / HTTP/1.1\r\nHost: test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-        let mut stream = host.begin_request(request).await;
-        let (head, _) = message(&mut stream).await.unwrap().unwrap();
-        if head.contains(&format!("x-backend: {backend}")) {
-            return stream;
-        }
-    }
-    panic!("no WebSocket reaches {backend}");
-}
-
 async fn echoes(stream: &mut BufReader<TcpStream>) {
     stream.write_u8(7).await.unwrap();
     assert_eq!(stream.read_u8().await.unwrap(), 7);
@@ -76,7 +63,8 @@ async fn echoes(stream: &mut BufReader<TcpStream>) {
 
 async fn drain_beside_websockets(recipe: Recipe) {
     let Some(host) = started(recipe, 2).await else { return };
-    let (mut own, mut other) = (websocket(&host, "web-1").await, websocket(&host, "web-2").await);
+    let (mut own, mut other) =
+        (websocket(host.program.front, "web-1").await, websocket(host.program.front, "web-2").await);
     let silent = host.begin_request("").await;
     host.waits("web-1", &["1 open"]);
     echoes(&mut own).await;

@@ -24,7 +24,7 @@ use super::{
     report::{BalancerReport, mark_partly_used, note},
     scopes::{InPool, Scopes},
     target::{DesiredBackend, DesiredBackends},
-    witness::{Census, DrainFacts, Gate, Testimony, Witness, decide},
+    witness::{Census, DrainFacts, Gate, Testimony, Witness, decide, untold},
 };
 use crate::agent::{clock, sync::lock};
 
@@ -65,12 +65,14 @@ pub(super) struct Bridge {
     pools: OwnPools,
     /// The pools that the balancer can use, by its last report.
     usable_pools: Option<BTreeSet<String>>,
+    /// The balancer takes all its backends from the shared list.
+    follows_only_list: bool,
     /// The orders that the last report covered.
     reported_orders: BTreeSet<String>,
     /// The time since which one of those orders has needed another reading.
     pending_since: Option<Instant>,
-    /// The time that the last reading and its report took.
-    took: Duration,
+    /// The time that the last reading and its report took; `None` until the first.
+    took: Option<Duration>,
     logged: Option<String>,
 }
 
@@ -83,10 +85,6 @@ impl Bridge {
         let balancer = node.fleet.balancer(name);
         let inbox = Arc::default();
         lock(&node.inboxes).push(Arc::clone(&inbox));
-        let mut view = BalancerView::default();
-        view.is_silent = true;
-        view.knows_scopes = true;
-        balancer.report_all(view);
         let file = if node.fleet.is_observing() { None } else { file };
         let ledger_file = file.map(|file| beside(file, "addresses"));
         let saved = ledger_file.as_ref().and_then(|path| fs::read(path).ok()).unwrap_or_default();
@@ -108,13 +106,34 @@ impl Bridge {
             size: 0,
             pools: OwnPools::new(),
             usable_pools: None,
+            follows_only_list: false,
             reported_orders: BTreeSet::new(),
             pending_since: None,
-            took: Duration::ZERO,
+            took: None,
             logged: None,
         };
-        bridge.report_unsteered();
+        bridge.report_unread(None, Vec::new());
         bridge
+    }
+
+    /// Reports a balancer that has not been read yet. It can serve only the `pools`, and is known to have the `servers`.
+    pub(super) fn report_unread(&self, pools: Option<BTreeSet<String>>, servers: Vec<PoolServer>) {
+        let mut view = BalancerView::default();
+        view.is_silent = true;
+        view.knows_scopes = true;
+        view.follows_only_list = self.follows_only_list;
+        view.pools = pools;
+        view.servers = servers;
+        self.balancer.report_all(view);
+        self.report_unsteered();
+    }
+
+    /// Notes that the balancer takes all its backends from these pools of the shared list, or from any.
+    pub(super) fn follow_only_list(&mut self, pools: Option<BTreeSet<String>>) {
+        self.follows_only_list = true;
+        if self.took.is_none() {
+            self.report_unread(pools, Vec::new());
+        }
     }
 
     pub(super) fn is_observing(&self) -> bool {
@@ -229,7 +248,7 @@ impl Bridge {
         if self.desired.draining.values().any(|order| !self.reported_orders.contains(order)) {
             return Some(Duration::ZERO);
         }
-        Some(AWAITED_MAX.min(self.pending_since?.elapsed() / 4).max(self.took))
+        Some(AWAITED_MAX.min(self.pending_since?.elapsed() / 4).max(self.took?))
     }
 
     /// Returns the queries for the balancer's load. The driver drops them once it has reported a fresh count.
@@ -270,6 +289,7 @@ impl Bridge {
         self.reported_orders = self.desired.draining.values().cloned().collect();
         view.read_after = Some(self.reported_orders.clone());
         view.knows_scopes = true;
+        view.follows_only_list = self.follows_only_list;
         self.usable_pools.clone_from(&view.pools);
         // An observer's findings would steer the balancers of other nodes.
         if !self.is_observing() {
@@ -277,7 +297,7 @@ impl Bridge {
         }
         self.balancer.report_all(view);
         self.save_ledger();
-        self.took = self.known_at.elapsed();
+        self.took = Some(self.known_at.elapsed());
     }
 
     /// Enters a target's load into the view, and the witness's answer if it has a drain. Returns whether that waits.
@@ -294,6 +314,11 @@ impl Bridge {
             return false;
         }
         self.witness.complete(&name, &mut facts);
+        if facts.gate.is_closed()
+            && let Some((worker, _)) = facts.old_worker
+        {
+            view.old_workers.insert(name.clone(), untold(worker));
+        }
         let testimony = decide(facts);
         let is_pending = !matches!(testimony, Testimony::Drained { .. });
         let (notes, text) = match testimony {

@@ -91,7 +91,7 @@ pub(super) fn decide(facts: DrainFacts) -> Testimony {
     let Some((worker, quiet)) = facts.old_worker else {
         return if facts.open > 0 { Testimony::Open { why: None } } else { Testimony::Drained { caveat } };
     };
-    let text = format!("the old worker {worker} could not be told, and may still send it a request");
+    let text = untold(worker);
     if facts.open > 0 {
         Testimony::Open { why: Some(text) }
     } else if quiet < QUIET {
@@ -99,6 +99,11 @@ pub(super) fn decide(facts: DrainFacts) -> Testimony {
     } else {
         Testimony::DrainedButFor(text)
     }
+}
+
+/// Describes an old worker that lacks an order.
+pub(super) fn untold(worker: u32) -> String {
+    format!("the old worker {worker} could not be told, and may still send it a request")
 }
 
 /// Remembers the connections and old workers from one census to the next.

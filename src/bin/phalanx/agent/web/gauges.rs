@@ -24,6 +24,11 @@ pub(super) fn render(service: &Service) -> String {
         cannot_save,
     );
     write_balancers(&mut page, service);
+    page.gauge(
+        "phalanx_roll_stopped",
+        "1 for each backend that a stopped roll has left drained",
+        service.control.left_by_rolls().iter().map(|name| ([("backend", name.as_str())], 1)),
+    );
     page.gauge("phalanx_limit_rules", "Rules of rate limits", [([], service.control.limits().rules.len())]);
     page.finish()
 }

@@ -1,11 +1,29 @@
 //! Keeps the running commands of a roll, and passes its signals on to them.
 
-use std::{collections::BTreeMap, future::poll_fn, io, pin::pin, task::Poll};
+use std::{collections::BTreeMap, future::poll_fn, io, pin::pin, process::Stdio, task::Poll};
 
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use crate::shell::{self, ShellCommand};
+use crate::{
+    client::protocol::RollEndpoint,
+    shell::{self, ShellCommand},
+};
+
+/// Starts a command for one address of a backend.
+pub(super) fn start(
+    line: &str,
+    endpoint: &RollEndpoint,
+    stdout: Stdio,
+    stderr: Stdio,
+) -> io::Result<ShellCommand> {
+    ShellCommand::start_without_terminal(line, &variables(endpoint), stdout, stderr)
+}
+
+/// The environment of a command.
+pub(super) fn variables(endpoint: &RollEndpoint) -> [(&'static str, &str); 3] {
+    [("BACKEND", &endpoint.name), ("BACKEND_HOST", &endpoint.host), ("BACKEND_ADDRESS", &endpoint.address)]
+}
 
 pub(super) struct Commands {
     /// The command of each turn that has one. Removing it kills it.

@@ -11,7 +11,10 @@ use std::{
 
 use serde_json::json;
 
-use super::steps::{FinishedStep, Roll, Stage, Turn};
+use super::{
+    steps::{FinishedStep, Roll},
+    turn::{Stage, Turn},
+};
 use crate::client::{
     protocol::RollStep,
     screen::{Screen, fitted},
@@ -19,11 +22,15 @@ use crate::client::{
 };
 
 const CLEAR_LINE: &str = "\r\x1b[K";
+/// Without a terminal, a roll says this often what a long step waits for.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// A write that fails is ignored: the loss of its reader must not end a roll with a backend half deployed.
 pub(super) struct Console {
     json: bool,
     terminal: Option<Terminal>,
+    /// The time of the last line on what the roll waits for.
+    told_at: Duration,
 }
 
 struct Terminal {
@@ -39,7 +46,11 @@ struct Terminal {
 impl Console {
     pub(super) fn open(json: bool) -> Self {
         let is_terminal = !json && Screen::is_usable() && stderr().is_terminal();
-        Self { json, terminal: if is_terminal { Terminal::open().ok() } else { None } }
+        Self {
+            json,
+            terminal: if is_terminal { Terminal::open().ok() } else { None },
+            told_at: Duration::ZERO,
+        }
     }
 
     /// The destination for one stream of a command.
@@ -52,9 +63,20 @@ impl Console {
 
     /// Shows what the roll waits for before its first turn.
     pub(super) fn show_wait(&mut self, why: &str, time: Duration) {
+        let status = format!("waiting for {} s: {why}", time.as_secs());
         if let Some(terminal) = &mut self.terminal {
-            terminal.set_status(&format!("waiting for {} s: {why}", time.as_secs()));
+            terminal.set_status(&status);
+        } else if time >= self.told_at + SILENCE_MAX {
+            self.log_wait(&status, time);
         }
+    }
+
+    pub(super) fn warn(&mut self, text: &str) {
+        if let Some(terminal) = &mut self.terminal {
+            terminal.show_output();
+            terminal.set_status("");
+        }
+        let _ = writeln!(stderr(), "warning: {}", clean(text));
     }
 
     /// Takes the roll's finished steps, and shows them with its current ones.
@@ -68,6 +90,16 @@ impl Console {
             let line = if self.json { object(roll, &step) } else { lines(roll, step.turn, &[step]) };
             let _ = writeln!(stdout(), "{line}");
         }
+        let is_long = |turn: &Turn| turn.is_active() && turn.time_in_step(now) >= SILENCE_MAX;
+        if now >= self.told_at + SILENCE_MAX && roll.turns.iter().any(is_long) {
+            self.log_wait(&status(roll, now), now);
+        }
+    }
+
+    /// Writes to standard error, because programs read each line of standard output as a finished step.
+    fn log_wait(&mut self, status: &str, now: Duration) {
+        self.told_at = now;
+        let _ = writeln!(stderr(), "{}", clean(status));
     }
 }
 
@@ -93,10 +125,7 @@ impl Terminal {
                 let _ = writeln!(stdout(), "{}", lines(roll, at, &steps));
             }
         }
-        let current = roll.turns.iter().enumerate().filter(|(_, turn)| turn.is_active());
-        let status: Vec<_> =
-            current.map(|(at, turn)| format!("{}: {}", head(roll, at), doing(turn, now))).collect();
-        self.set_status(&status.join(" | "));
+        self.set_status(&status(roll, now));
     }
 
     fn show_output(&mut self) {
@@ -125,6 +154,14 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         self.set_status("");
     }
+}
+
+/// The current steps of all turns.
+fn status(roll: &Roll, now: Duration) -> String {
+    let current = roll.turns.iter().enumerate().filter(|(_, turn)| turn.is_active());
+    let parts: Vec<_> =
+        current.map(|(at, turn)| format!("{}: {}", head(roll, at), doing(turn, now))).collect();
+    parts.join(" | ")
 }
 
 fn head(roll: &Roll, at: usize) -> String {
@@ -159,6 +196,9 @@ fn doing(turn: &Turn, now: Duration) -> String {
         Stage::Asking(RollStep::Drain | RollStep::Drained) => "draining",
         Stage::Run => "running",
         Stage::Ready => "waiting until ready",
+        Stage::Steady | Stage::Asking(RollStep::Review) => "checking it under traffic",
+        Stage::Recheck => "checking the earlier backends",
+        Stage::TakeOut => "draining it again",
         _ => "returning",
     };
     let obstacle = if turn.obstacle.is_empty() { String::new() } else { format!(" ({})", turn.obstacle) };

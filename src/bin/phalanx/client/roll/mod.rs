@@ -1,31 +1,31 @@
 //! `phalanx roll`: drains each backend, runs a command on it, and puts it back once it is ready.
 //!
-//! `steps` decides, and this file carries that out with the agent and the `commands`. `console` shows the steps, and
-//! `outcome` the end.
+//! `precheck` orders the turns. `steps` decides, and this file carries that out with the agent and the `commands`. `console`
+//! shows the steps, and `outcome` the end.
 
 mod commands;
 mod console;
 mod outcome;
+mod precheck;
 mod steps;
+mod turn;
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
 
+use phalanx::lb::MinReady;
 use tokio::time::{Instant, sleep};
 
 use self::{
     commands::Commands,
     console::Console,
     steps::{Action, Pace, Roll},
+    turn::Stage,
 };
 use crate::{
     agent::clock,
     client::{
         connection::Agent,
-        options::{DEFAULT_WAIT, RollOptions},
+        options::{DEFAULT_WAIT, PoolFloor, RollOptions},
         orders,
         protocol::{Request, RollAnswer, RollEndpoint, RollStep, RollTerms, RollVerdict},
         show::{clean, span},
@@ -39,17 +39,17 @@ const DEFAULT_STEADY: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(25);
 /// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by then.
 const BEGINS_WITHIN: Duration = Duration::from_secs(45);
+const OLDER_AGENT: &str = "the agent is older than this command: it does not follow a backend to a new address, and cannot \
+    drain one again that fails under traffic; upgrade it";
+const NO_TERMINAL: &str =
+    "a roll's commands have no terminal, so they cannot ask for a password or confirm a host key";
 
 pub(super) async fn roll(
     options: &RollOptions,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<Report, Failure> {
-    let pace = Pace {
-        at_once: options.at_once.map_or(1, usize::from),
-        steady: options.steady.unwrap_or(DEFAULT_STEADY),
-        limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
-    };
+    let request = request(options)?;
     for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
         let checked = shell::check(line).await;
         checked.map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
@@ -70,27 +70,49 @@ pub(super) async fn roll(
         console: Console::open(json),
         began: clock::now(),
     };
-    let plan = runner.begin(&request(options)).await?;
+    let mut plan = runner.begin(&request).await?;
     if options.dry_run {
         return Ok(outcome::plan(&plan, options));
     }
+    for warning in &plan.warnings {
+        runner.console.warn(warning);
+    }
+    if !plan.can_review {
+        runner.console.warn(OLDER_AGENT);
+    }
+    runner.order_by_readiness(&mut plan.turns, &options.ready).await?;
+    let pace = Pace {
+        at_once: options.at_once.map_or(1, usize::from),
+        steady: options.steady.unwrap_or(DEFAULT_STEADY),
+        limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
+        can_review: plan.can_review,
+    };
     let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
     runner.drive(&mut roll, options).await;
     outcome::of(&roll, options, &common)
 }
 
 /// The first request of a roll.
-pub(super) fn request(options: &RollOptions) -> Request {
+pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
+    let mut floors = BTreeMap::<Option<String>, MinReady>::new();
+    for PoolFloor { pool, floor } in &options.min_ready {
+        if floors.insert(pool.clone(), *floor).is_some() {
+            return Err(Failure::usage(
+                "--min-ready is given twice for the same pools; give it once, and once for each POOL=COUNT",
+            ));
+        }
+    }
     let mut terms = RollTerms::default();
     terms.pool.clone_from(&options.pool);
     terms.backends.clone_from(&options.backends);
     terms.zone.clone_from(&options.zone);
-    terms.min_ready = options.min_ready;
+    terms.min_ready = floors.remove(&None);
+    terms.min_ready_in = floors.into_iter().filter_map(|(pool, floor)| Some((pool?, floor))).collect();
     terms.strict = options.strict;
     terms.then_close = options.then_close.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     terms.why = options.why.clone().unwrap_or_default();
     terms.who = orders::who();
-    if options.dry_run { Request::PlanRoll(terms) } else { Request::ClaimRoll(terms) }
+    Ok(if options.dry_run { Request::PlanRoll(terms) } else { Request::ClaimRoll(terms) })
 }
 
 struct Runner {
@@ -132,23 +154,25 @@ impl Runner {
         loop {
             let now = self.began.elapsed();
             if self.commands.is_interrupted {
-                roll.halt(Failure::no("the roll was interrupted"), now);
+                roll.interrupt();
             }
             for (at, result) in self.commands.take_ended() {
+                let has_run_failed = result.is_err() && roll.turns[at].stage == Stage::Run;
                 roll.on_exit(at, result, now);
+                if has_run_failed && !self.commands.is_interrupted && shell::has_terminal() {
+                    self.console.warn(NO_TERMINAL);
+                }
             }
             let action = roll.next(now);
             self.commands.running.retain(|at, _| roll.turns[*at].is_busy);
             self.console.show(roll, now);
             match action {
                 Action::Ask(at, step) => {
-                    let answer =
-                        self.ask(&Request::RollStep { step, backend: roll.turns[at].backend.clone() }).await;
-                    roll.on_answer(at, answer, self.began.elapsed());
+                    let answer = self.take_step(step, &roll.turns[at].backend).await;
+                    roll.on_answer(at, step, answer, self.began.elapsed());
                 }
                 Action::Renew => {
-                    let answer =
-                        self.ask(&Request::RollStep { step: RollStep::Renew, backend: String::new() }).await;
+                    let answer = self.take_step(RollStep::Renew, "").await;
                     roll.on_renewal(answer, self.began.elapsed());
                 }
                 Action::Run(at, endpoint) => self.start(roll, at, &options.run, &endpoint),
@@ -157,6 +181,10 @@ impl Runner {
                 Action::End => return,
             }
         }
+    }
+
+    async fn take_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
+        self.ask(&Request::RollStep { step, backend: backend.into() }).await
     }
 
     async fn ask(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
@@ -184,6 +212,6 @@ impl Runner {
     fn spawn(&self, line: &str, endpoint: &RollEndpoint) -> io::Result<ShellCommand> {
         let stdout = self.console.command_output()?;
         let stderr = self.console.command_output()?;
-        ShellCommand::start_with(line, Path::new("."), &outcome::variables(endpoint), stdout, stderr)
+        commands::start(line, endpoint, stdout, stderr)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::steps::{Roll, Stage};
+use super::{commands::variables, steps::Roll, turn::Stage};
 use crate::{
     client::{
         options::RollOptions,
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The report of `--dry-run`.
-pub(super) fn plan(RollAnswer { turns, notes, .. }: &RollAnswer, options: &RollOptions) -> Report {
+pub(super) fn plan(RollAnswer { turns, notes, warnings, .. }: &RollAnswer, options: &RollOptions) -> Report {
     let mut lines = vec!["a roll would go in this order; nothing was changed".to_owned()];
     for (number, turn) in (1..).zip(turns) {
         let remark = match &turn.standing {
@@ -32,8 +32,10 @@ pub(super) fn plan(RollAnswer { turns, notes, .. }: &RollAnswer, options: &RollO
             }
         }
     }
+    lines.extend(warnings.iter().cloned());
     lines.extend(notes.iter().map(|rival| format!("it cannot begin while {rival}")));
     let report = report_of(lines).field("dry_run", true).field("turns", serde_json::json!(turns));
+    let report = report.field("warnings", warnings.clone());
     report.field("run", options.run.as_str()).field("ready", options.ready.as_str())
 }
 
@@ -41,11 +43,6 @@ pub(super) fn plan(RollAnswer { turns, notes, .. }: &RollAnswer, options: &RollO
 fn invocation(line: &str, endpoint: &RollEndpoint) -> String {
     let variables = variables(endpoint).map(|(name, value)| format!("{name}={}", quoted(value)));
     format!("{} sh -c {}", variables.join(" "), quoted(line))
-}
-
-/// The environment of a command.
-pub(super) fn variables(endpoint: &RollEndpoint) -> [(&'static str, &str); 3] {
-    [("BACKEND", &endpoint.name), ("BACKEND_HOST", &endpoint.host), ("BACKEND_ADDRESS", &endpoint.address)]
 }
 
 /// `common` has the options that any command takes, as the user gave them.
@@ -85,18 +82,20 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
 fn command(backends: &[&str], options: &RollOptions, common: &[String]) -> String {
     let mut words = vec!["phalanx".to_owned(), "roll".to_owned()];
     words.extend(backends.iter().map(|backend| quoted(backend)));
-    let min_ready = options.min_ready.map(|floor| serde_json::json!(floor).to_string().replace('"', ""));
-    for (option, value) in [
+    let floors = options.min_ready.iter().map(|floor| ("--min-ready", Some(floor.to_string())));
+    let first = [
         ("--pool", options.pool.clone()),
         ("--run", Some(options.run.clone())),
         ("--ready", Some(options.ready.clone())),
         ("--steady", options.steady.map(span)),
-        ("--min-ready", min_ready),
+    ];
+    let last = [
         ("--at-once", options.at_once.map(|count| count.to_string())),
         ("--wait", options.wait.map(span)),
         ("--then-close", options.then_close.map(span)),
         ("--why", options.why.clone()),
-    ] {
+    ];
+    for (option, value) in first.into_iter().chain(floors).chain(last) {
         let Some(value) = value else { continue };
         let separator = if value.starts_with('-') { '=' } else { ' ' };
         words.push(format!("{option}{separator}{}", quoted(&value)));

@@ -1,10 +1,14 @@
 //! The steps of a roll, as a state machine without I/O. Times count from the start of the roll.
 //!
-//! A command runs only on a backend that is drained, and only a backend that is ready returns. After a failure no further
-//! backend is deployed, but those that are past that point finish. A halt also ends those before their next step.
+//! A command runs only on a backend that is drained, and only a backend that is ready returns. A backend is done once it has
+//! stayed ready in use, which `checks` decides. After a failure no further backend is deployed, but those that are past that
+//! point finish. A halt also ends those before their next step, and a bad release returns none of them.
 
-use std::time::Duration;
+mod checks;
 
+use std::{collections::BTreeMap, time::Duration};
+
+use super::turn::{Stage, Turn, TurnAction};
 use crate::{
     client::{
         protocol::{RollAnswer, RollEndpoint, RollStep, RollVerdict},
@@ -13,13 +17,11 @@ use crate::{
     report::Failure,
 };
 
-/// The interval of `--ready`, and of renewals, by which the roll learns that its claim or its agent is gone.
-const SECOND: Duration = Duration::from_secs(1);
+/// The interval of renewals, by which the roll learns that its claim or its agent is gone.
+pub(super) const RENEWAL: Duration = Duration::from_secs(1);
 /// The pause before a question is repeated.
 const POLL: Duration = Duration::from_millis(200);
-/// After a halt, a backend that is undrained already gets this long to come into use.
-const GRACE: Duration = Duration::from_secs(5);
-const UNCONFIRMED: &str = "is undrained, but not known to be in use";
+const UNCONFIRMED: &str = "is undrained, but not known to work under traffic";
 
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
@@ -27,6 +29,8 @@ pub(super) struct Pace {
     pub(super) steady: Duration,
     /// The limit of each step.
     pub(super) limit: Duration,
+    /// The agent knows the steps `addresses` and `review`, which that of 0.1.2 does not.
+    pub(super) can_review: bool,
 }
 
 /// The next thing to do. Numbers are indices of turns.
@@ -38,35 +42,6 @@ pub(super) enum Action {
     Check(usize, RollEndpoint),
     Pause,
     End,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// The backend is as it was.
-    Untouched,
-    Asking(RollStep),
-    Run,
-    Ready,
-    Done,
-    Skipped,
-    /// The roll has left the backend out of use, or may have.
-    Out,
-}
-
-pub(super) struct Turn {
-    pub(super) backend: String,
-    pub(super) stage: Stage,
-    /// The beginning of the step.
-    since: Duration,
-    /// The last reason for which the step has not passed.
-    pub(super) obstacle: String,
-    /// A command of the turn runs. It must be killed if this turns false before its end.
-    pub(super) is_busy: bool,
-    due: Duration,
-    endpoints: Vec<RollEndpoint>,
-    /// The endpoints that have passed `--ready` in this round.
-    checked: usize,
-    ready_since: Option<Duration>,
 }
 
 /// A step that has ended well.
@@ -85,14 +60,29 @@ pub(super) struct Roll {
     /// The reasons for which the roll stops, and what it leaves behind.
     pub(super) failures: Vec<Failure>,
     pace: Pace,
-    halted_at: Option<Duration>,
+    is_halted: bool,
+    /// A backend has stayed ready in use.
+    has_proved: bool,
+    /// A backend has failed after its return.
+    is_release_bad: bool,
     renewal_due: Duration,
+    /// The answer to `in-use` of each turn, for an agent that cannot review.
+    first_use: BTreeMap<usize, RollAnswer>,
 }
 
 impl Roll {
     pub(super) fn new(backends: impl Iterator<Item = String>, pace: Pace) -> Self {
-        let turns = backends.map(Turn::new).collect();
-        Self { turns, finished: Vec::new(), failures: Vec::new(), pace, halted_at: None, renewal_due: SECOND }
+        Self {
+            turns: backends.map(Turn::new).collect(),
+            finished: Vec::new(),
+            failures: Vec::new(),
+            pace,
+            is_halted: false,
+            has_proved: false,
+            is_release_bad: false,
+            renewal_due: RENEWAL,
+            first_use: BTreeMap::new(),
+        }
     }
 
     /// The caller must report the answer to a question before it calls this again.
@@ -110,63 +100,113 @@ impl Roll {
         if now >= self.renewal_due {
             return Action::Renew;
         }
-        let due = (0..self.turns.len()).filter(|at| self.is_due(*at, now));
-        let Some(at) = due.min_by_key(|at| self.turns[*at].due) else { return Action::Pause };
-        self.turns[at].act(at, now)
+        let actions = self.turns.iter().enumerate().filter_map(|(at, turn)| Some((at, turn.next_action()?)));
+        match actions.min_by_key(|(_, (due, _))| *due) {
+            Some((at, (due, action))) if due <= now => self.act(at, action, now),
+            _ => Action::Pause,
+        }
     }
 
-    pub(super) fn on_answer(&mut self, at: usize, answer: Result<RollAnswer, Failure>, now: Duration) {
-        let Stage::Asking(step) = self.turns[at].stage else { return };
-        match answer {
-            Ok(answer) => match answer.verdict {
-                RollVerdict::Passed => self.pass(at, step, answer, now),
-                RollVerdict::Skipped => self.skip(at, step, &answer.why, now),
-                RollVerdict::Waiting => {
-                    self.turns[at].obstacle = answer.why;
-                    self.turns[at].due = now + POLL;
-                }
-                _ => self.fail_step(at, step, Failure::no(answer.why), now),
-            },
-            Err(failure) => self.fail_step(at, step, failure, now),
+    pub(super) fn on_answer(
+        &mut self,
+        at: usize,
+        step: RollStep,
+        answer: Result<RollAnswer, Failure>,
+        now: Duration,
+    ) {
+        if self.turns[at].stage == Stage::TakeOut {
+            self.on_taken_out(at, answer, now);
+            return;
+        }
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(failure) => return self.fail_step(at, step, failure, now),
+        };
+        match answer.verdict {
+            RollVerdict::Passed | RollVerdict::Waiting if step == RollStep::Addresses => {
+                self.on_addresses(at, answer, now);
+            }
+            RollVerdict::Passed => self.pass(at, step, answer, now),
+            RollVerdict::Skipped => self.skip(at, step, &answer, now),
+            RollVerdict::Waiting => {
+                self.turns[at].obstacle = answer.why;
+                self.turns[at].question_due = now + POLL;
+            }
+            _ if !answer.turns.is_empty() => self.on_down(&answer, now),
+            _ if answer.is_undrained && step != RollStep::Drained => {
+                self.fail(Failure::no(answer.why));
+                self.leave(at, "may have got requests before it was ready", now);
+            }
+            _ => self.fail_step(at, step, Failure::no(answer.why), now),
         }
     }
 
     pub(super) fn on_renewal(&mut self, answer: Result<RollAnswer, Failure>, now: Duration) {
-        self.renewal_due = now + SECOND;
+        self.renewal_due = now + RENEWAL;
         match answer {
-            _ if self.halted_at.is_some() => {}
+            _ if self.is_halted => {}
             Ok(answer) if answer.verdict == RollVerdict::Passed => {}
-            Ok(answer) => self.halt(Failure::no(answer.why), now),
-            Err(failure) => self.halt(failure, now),
+            Ok(answer) => self.halt(Failure::no(answer.why)),
+            Err(failure) => self.halt(failure),
         }
     }
 
     /// Takes the end of a command, or the reason why it has failed.
     pub(super) fn on_exit(&mut self, at: usize, result: Result<(), String>, now: Duration) {
-        let turn = &mut self.turns[at];
-        turn.is_busy = false;
-        match (turn.stage, result) {
+        if !std::mem::take(&mut self.turns[at].is_busy) {
+            return; // the turn has gone on without this command
+        }
+        match (self.turns[at].stage, result) {
             (Stage::Run, Ok(())) => {
-                self.finish(at, "run", self.turns[at].timed("run", now), Vec::new(), now);
+                self.finish_timed(at, "run", "run", Vec::new(), now);
                 self.turns[at].enter(Stage::Ready, now);
             }
             (Stage::Run, Err(fault)) => {
-                self.leave(at, &format!("has failed: --run {fault}, and it stays drained"));
+                self.leave(at, &format!("has failed: --run {fault}, and it stays drained"), now);
             }
-            (Stage::Ready, Ok(())) => self.pass_check(at, now),
-            (Stage::Ready, Err(fault)) => {
-                turn.obstacle = format!("--ready {fault}");
-                turn.checked = 0;
-                turn.ready_since = None;
-            }
-            _ => {}
+            (_, Ok(())) => self.pass_check(at, now),
+            (_, Err(fault)) => self.fail_check(at, &format!("--ready {fault}"), now),
         }
     }
 
-    /// Ends the roll before its next step, as after a signal.
-    pub(super) fn halt(&mut self, cause: Failure, now: Duration) {
-        self.halted_at.get_or_insert(now);
+    /// Ends the roll before its next step, after a signal that its commands have got too.
+    pub(super) fn interrupt(&mut self) {
+        self.halt(Failure::no("the roll was interrupted"));
+        for at in 0..self.turns.len() {
+            if self.turns[at].stage == Stage::Run && self.turns[at].is_busy {
+                self.warn_of_remote_command(at);
+            }
+        }
+    }
+
+    fn halt(&mut self, cause: Failure) {
+        self.is_halted = true;
         self.fail(cause);
+    }
+
+    /// The end of `ssh` does not end the command at its other side.
+    fn warn_of_remote_command(&mut self, at: usize) {
+        let backend = &self.turns[at].backend;
+        self.fail(Failure::no(format!("a remote command of --run may still be running for {backend}")));
+    }
+
+    fn act(&mut self, at: usize, action: TurnAction, now: Duration) -> Action {
+        match action {
+            TurnAction::Ask(step) => Action::Ask(at, step),
+            TurnAction::Run(endpoint) => {
+                self.turns[at].is_busy = true;
+                Action::Run(at, endpoint)
+            }
+            TurnAction::Check(endpoint) => {
+                self.turns[at].is_busy = true;
+                Action::Check(at, endpoint)
+            }
+            TurnAction::BeginRound if self.pace.can_review => Action::Ask(at, RollStep::Addresses),
+            TurnAction::BeginRound => {
+                self.begin_round(at, now);
+                self.next(now)
+            }
+        }
     }
 
     fn pass(&mut self, at: usize, step: RollStep, mut answer: RollAnswer, now: Duration) {
@@ -177,59 +217,61 @@ impl Roll {
             }
             RollStep::Drain => Stage::Asking(RollStep::Drained),
             RollStep::Drained => {
-                self.finish(at, "drain", self.turns[at].timed("drained", now), answer.notes, now);
+                let what = if answer.is_cut_short { "out of use, but not drained," } else { "drained" };
+                self.finish_timed(at, "drain", what, answer.notes, now);
                 Stage::Run
             }
-            RollStep::Undrain => Stage::Asking(RollStep::InUse),
-            RollStep::InUse => {
-                let text = format!("in use at {}", plural(answer.balancers, "balancer"));
-                self.finish(at, "use", text, answer.notes, now);
-                Stage::Done
+            RollStep::Undrain => {
+                self.turns[at].returned_at = now;
+                Stage::Asking(RollStep::InUse)
             }
+            RollStep::InUse => {
+                self.first_use.insert(at, answer);
+                Stage::Steady
+            }
+            RollStep::Review => return self.end_trial(at, &answer, now),
             _ => Stage::Untouched, // the drain is withdrawn
         };
         self.turns[at].enter(next, now);
     }
 
-    fn skip(&mut self, at: usize, step: RollStep, why: &str, now: Duration) {
+    fn skip(&mut self, at: usize, step: RollStep, answer: &RollAnswer, now: Duration) {
         match step {
             RollStep::Room => {
-                self.finish(at, "skip", format!("skipped: {why}"), Vec::new(), now);
+                let took = self.turns[at].time_in_step(now);
+                let text = format!("skipped: {}", answer.why);
+                self.finished.push(FinishedStep { turn: at, name: "skip", took, text, notes: Vec::new() });
                 self.turns[at].enter(Stage::Skipped, now);
             }
-            RollStep::InUse => {
-                self.finish(at, "keep", format!("kept out: {why}"), Vec::new(), now);
-                self.turns[at].enter(Stage::Done, now);
-            }
-            _ => self.leave(at, "stays drained"),
+            RollStep::InUse | RollStep::Review => self.end_trial(at, answer, now),
+            _ => self.leave(at, "stays drained", now),
         }
+    }
+
+    /// Reports a backend that has proved steady, or that another order keeps out. The answer names the turns to check again.
+    fn end_trial(&mut self, at: usize, answer: &RollAnswer, now: Duration) {
+        let (name, text) = match (answer.verdict, answer.balancers) {
+            (RollVerdict::Skipped, _) => ("keep", format!("kept out: {}", answer.why)),
+            (_, 0) => ("use", "returned, but no balancer sends it requests".into()),
+            (_, count) => ("use", format!("in use at {}", plural(count, "balancer"))),
+        };
+        self.has_proved |= answer.verdict != RollVerdict::Skipped;
+        let took = now.saturating_sub(self.turns[at].returned_at);
+        self.finished.push(FinishedStep { turn: at, name, took, text, notes: answer.notes.clone() });
+        self.recheck(at, &answer.turns, now);
     }
 
     fn fail_step(&mut self, at: usize, step: RollStep, cause: Failure, now: Duration) {
         self.fail(cause);
         match step {
+            _ if self.turns[at].stage.is_on_trial() => self.leave(at, UNCONFIRMED, now),
             RollStep::Room => self.turns[at].enter(Stage::Untouched, now),
             // An order may have been given although its answer is missing.
             RollStep::Drain | RollStep::Drained => {
                 self.turns[at].enter(Stage::Asking(RollStep::Withdraw), now);
             }
-            RollStep::InUse => self.leave(at, UNCONFIRMED),
-            _ => self.leave(at, "may stay drained"),
-        }
-    }
-
-    fn pass_check(&mut self, at: usize, now: Duration) {
-        let turn = &mut self.turns[at];
-        turn.checked += 1;
-        if turn.checked < turn.endpoints.len() {
-            return;
-        }
-        turn.checked = 0;
-        turn.obstacle = format!("--ready has not passed for {}", span(self.pace.steady));
-        let ready_since = *turn.ready_since.get_or_insert(now);
-        if now >= ready_since + self.pace.steady {
-            self.finish(at, "ready", self.turns[at].timed("ready", now), Vec::new(), now);
-            self.turns[at].enter(Stage::Asking(RollStep::Undrain), now);
+            RollStep::Addresses => self.leave(at, "stays drained", now),
+            _ => self.leave(at, "may stay drained", now),
         }
     }
 
@@ -240,7 +282,11 @@ impl Roll {
         }
         let turn = &self.turns[at];
         // A backend that passes `--ready` gets the time to prove steady. The limit then only ends a check that hangs.
-        let since = turn.ready_since.map_or(turn.since, |ready_since| ready_since + self.pace.steady);
+        let since = match (turn.stage, turn.steady_since) {
+            (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady,
+            (Stage::Steady, _) => turn.since + self.pace.steady,
+            _ => turn.since,
+        };
         if !turn.is_active() || now < since + self.pace.limit {
             return;
         }
@@ -251,11 +297,23 @@ impl Roll {
             Stage::Asking(step @ RollStep::Room) => self.fail_step(at, step, late("has no room"), now),
             Stage::Asking(step @ RollStep::Drained) => self.fail_step(at, step, late("is not drained"), now),
             Stage::Run => {
-                self.leave(at, &format!("has failed: --run was killed after {limit}, and it stays drained"));
+                self.leave(
+                    at,
+                    &format!("has failed: --run was killed after {limit}, and it stays drained"),
+                    now,
+                );
+                self.warn_of_remote_command(at);
             }
-            Stage::Ready => self.leave(at, &format!("is not ready within {limit}, and stays drained")),
-            Stage::Asking(RollStep::InUse) => {
-                self.leave(at, &format!("is undrained, but not in use within {limit}{obstacle}"));
+            Stage::Ready => {
+                // The output of `--ready` says why it fails.
+                let cause = if turn.endpoints.is_empty() { obstacle } else { String::new() };
+                self.leave(at, &format!("is not ready within {limit}{cause}, and stays drained"), now);
+            }
+            Stage::Asking(RollStep::InUse | RollStep::Review) => {
+                self.leave(at, &format!("is undrained, but not in use within {limit}{obstacle}"), now);
+            }
+            Stage::Steady | Stage::Recheck => {
+                self.fail_check(at, &format!("--ready has not passed within {limit}"), now)
             }
             _ => {}
         }
@@ -266,23 +324,23 @@ impl Roll {
         if self.failures.is_empty() || turn.is_busy {
             return;
         }
-        match (turn.stage, self.halted_at) {
-            (Stage::Asking(RollStep::Room | RollStep::Drain), _) => turn.enter(Stage::Untouched, now),
-            (Stage::Asking(RollStep::Drained) | Stage::Run, _) => {
-                turn.enter(Stage::Asking(RollStep::Withdraw), now);
+        match turn.stage {
+            Stage::Asking(RollStep::Room | RollStep::Drain) => turn.enter(Stage::Untouched, now),
+            Stage::Asking(RollStep::Drained) | Stage::Run => {
+                turn.enter(Stage::Asking(RollStep::Withdraw), now)
             }
-            (Stage::Ready | Stage::Asking(RollStep::Undrain), Some(_)) => self.leave(at, "stays drained"),
-            (Stage::Asking(RollStep::InUse), Some(halted_at)) if now >= halted_at + GRACE => {
-                self.leave(at, UNCONFIRMED);
+            Stage::Ready | Stage::Asking(RollStep::Undrain) if self.is_halted || self.is_release_bad => {
+                self.leave(at, "stays drained", now);
             }
+            Stage::Recheck => turn.enter(Stage::Done, now),
+            stage if stage.is_on_trial() && self.is_halted => self.leave(at, UNCONFIRMED, now),
             _ => {}
         }
     }
 
     fn begin_turn(&mut self, now: Duration) {
         // The first backend goes alone, so that a bad release takes only one.
-        let has_first = self.turns.iter().any(|turn| turn.stage == Stage::Done);
-        let at_once = if has_first { self.pace.at_once } else { 1 };
+        let at_once = if self.has_proved { self.pace.at_once } else { 1 };
         let is_beginning = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
         if !self.failures.is_empty() || is_beginning || self.active().count() >= at_once {
             return;
@@ -290,11 +348,6 @@ impl Roll {
         if let Some(turn) = self.turns.iter_mut().find(|turn| turn.stage == Stage::Untouched) {
             turn.enter(Stage::Asking(RollStep::Room), now);
         }
-    }
-
-    fn is_due(&self, at: usize, now: Duration) -> bool {
-        let turn = &self.turns[at];
-        turn.is_active() && !turn.is_busy && (turn.due <= now || turn.checked > 0)
     }
 
     fn is_any_at(&self, step: RollStep) -> bool {
@@ -305,14 +358,14 @@ impl Roll {
         self.turns.iter().filter(|turn| turn.is_active())
     }
 
-    fn finish(&mut self, at: usize, name: &'static str, text: String, notes: Vec<String>, now: Duration) {
+    fn finish_timed(&mut self, at: usize, name: &'static str, what: &str, notes: Vec<String>, now: Duration) {
         let took = self.turns[at].time_in_step(now);
+        let text = format!("{what} in {:.0} s", took.as_secs_f64());
         self.finished.push(FinishedStep { turn: at, name, took, text, notes });
     }
 
-    fn leave(&mut self, at: usize, fate: &str) {
-        self.turns[at].stage = Stage::Out;
-        self.turns[at].is_busy = false;
+    fn leave(&mut self, at: usize, fate: &str, now: Duration) {
+        self.turns[at].enter(Stage::Out, now);
         self.fail(Failure::no(format!("{} {fate}", self.turns[at].backend)));
     }
 
@@ -320,58 +373,6 @@ impl Roll {
         if !self.failures.contains(&cause) {
             self.failures.push(cause);
         }
-    }
-}
-
-impl Turn {
-    const fn new(backend: String) -> Self {
-        Self {
-            backend,
-            stage: Stage::Untouched,
-            since: Duration::ZERO,
-            obstacle: String::new(),
-            is_busy: false,
-            due: Duration::ZERO,
-            endpoints: Vec::new(),
-            checked: 0,
-            ready_since: None,
-        }
-    }
-
-    pub(super) const fn is_active(&self) -> bool {
-        matches!(self.stage, Stage::Asking(_) | Stage::Run | Stage::Ready)
-    }
-
-    pub(super) const fn time_in_step(&self, now: Duration) -> Duration {
-        now.saturating_sub(self.since)
-    }
-
-    /// The text of a step that ends now.
-    fn timed(&self, what: &str, now: Duration) -> String {
-        format!("{what} in {:.0} s", self.time_in_step(now).as_secs_f64())
-    }
-
-    fn enter(&mut self, stage: Stage, now: Duration) {
-        self.stage = stage;
-        self.since = now;
-        self.due = now;
-        self.obstacle.clear();
-        self.ready_since = None;
-    }
-
-    fn act(&mut self, at: usize, now: Duration) -> Action {
-        if let Stage::Asking(step) = self.stage {
-            return Action::Ask(at, step);
-        }
-        self.is_busy = true;
-        let endpoint = self.endpoints.get(self.checked).cloned().unwrap_or_default();
-        if self.stage == Stage::Run {
-            return Action::Run(at, endpoint);
-        }
-        if self.checked == 0 {
-            self.due = now + SECOND;
-        }
-        Action::Check(at, endpoint)
     }
 }
 

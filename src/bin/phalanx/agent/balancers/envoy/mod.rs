@@ -107,7 +107,8 @@ fn unwritable(error: impl Display) -> String {
 }
 
 impl Envoy {
-    fn new(bridge: Bridge, settings: EnvoySettings) -> Self {
+    fn new(mut bridge: Bridge, settings: EnvoySettings) -> Self {
+        bridge.follow_only_list(Some(settings.pools.iter().cloned().collect()));
         let pool = |name: &String| (name.clone(), PoolFile::new(name, &settings.endpoints));
         Self {
             bridge,

@@ -125,7 +125,18 @@ impl HaProxy {
         };
         haproxy.config.locate(haproxy.settings.config.as_deref(), None);
         haproxy.report_pools();
+        haproxy.report_unread();
         haproxy
+    }
+
+    /// Confines the drains that wait for the first reading to the managed sections, and to the saved servers.
+    fn report_unread(&self) {
+        if self.settings.pools.is_empty() {
+            return;
+        }
+        let mut servers = self.reconciler.pool_servers(&self.last, &self.settings);
+        servers.retain(|server| !self.settings.is_slot_name(&server.name));
+        self.bridge.report_unread(Some(self.settings.pools.iter().cloned().collect()), servers);
     }
 
     pub(super) async fn run(mut self) {

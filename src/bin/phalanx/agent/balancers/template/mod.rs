@@ -83,6 +83,7 @@ impl Program {
             load: FileLoad::default(),
             next_reload: clock::now(),
         };
+        program.bridge.follow_only_list(program.source.pools());
         program.report_pool();
         program
     }
@@ -253,6 +254,7 @@ impl Program {
         if is_edited {
             self.trials = Trials::default();
             self.report_pool();
+            self.bridge.follow_only_list(self.source.pools());
         }
         self.contents = match self.bridge.refresh() {
             Some(false) if !is_edited && !is_retried => return false,

@@ -1,0 +1,98 @@
+//! Asks `--ready` about each backend before a roll, so that the broken ones go first.
+//!
+//! A balancer without checks counts every backend as working. The result sets only the order, because `--ready` may test
+//! for the new version.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Stdio,
+    time::Duration,
+};
+
+use tokio::time::sleep;
+
+use super::{Runner, TICK, commands, steps::RENEWAL};
+use crate::{
+    agent::clock,
+    client::{
+        protocol::{RollStep, RollTurn, RollVerdict, TurnStanding},
+        show::clean,
+    },
+    report::Failure,
+};
+
+/// The most checks that run at once.
+const AT_ONCE: usize = 8;
+/// A check that takes longer counts as failed.
+const LIMIT: Duration = Duration::from_secs(10);
+
+impl Runner {
+    /// Moves the working turns that fail `--ready` in front of the other working ones.
+    pub(super) async fn order_by_readiness(
+        &mut self,
+        turns: &mut [RollTurn],
+        ready: &str,
+    ) -> Result<(), Failure> {
+        let working: Vec<_> = turns.iter().filter(|turn| turn.standing == TurnStanding::Working).collect();
+        if working.len() < 2 {
+            return Ok(());
+        }
+        let failing = self.failing(&working, ready).await?;
+        turns.sort_by_key(|turn| match turn.standing {
+            TurnStanding::Working if failing.contains(&turn.backend) => 1,
+            TurnStanding::Working => 2,
+            _ => 0,
+        });
+        Ok(())
+    }
+
+    async fn failing(&mut self, turns: &[&RollTurn], ready: &str) -> Result<BTreeSet<String>, Failure> {
+        let all =
+            turns.iter().flat_map(|turn| turn.endpoints.iter().map(|endpoint| (&turn.backend, endpoint)));
+        let mut waiting = all.enumerate().peekable();
+        let mut running = BTreeMap::new();
+        let mut failing = BTreeSet::new();
+        let mut renewed_at = clock::now();
+        while waiting.peek().is_some() || !running.is_empty() {
+            for (number, (backend, endpoint)) in waiting.by_ref().take(AT_ONCE - running.len()) {
+                let command = commands::start(ready, endpoint, Stdio::null(), Stdio::null());
+                let command = command.map_err(|error| {
+                    Failure::new(format!("--ready cannot be started ({error}); nothing was changed"))
+                })?;
+                self.commands.running.insert(number, command);
+                running.insert(number, (backend, clock::now()));
+            }
+            self.commands.passing_signals(sleep(TICK)).await;
+            if self.commands.is_interrupted {
+                return Err(Failure::no("interrupted; nothing was changed"));
+            }
+            let mut results: Vec<_> =
+                self.commands.take_ended().into_iter().map(|(at, it)| (at, it.is_ok())).collect();
+            let late = running.iter().filter(|(_, (_, began))| began.elapsed() >= LIMIT);
+            results.extend(late.map(|(number, _)| (*number, false)));
+            for (number, has_passed) in results {
+                self.commands.running.remove(&number);
+                if let Some((backend, _)) = running.remove(&number)
+                    && !has_passed
+                {
+                    failing.insert(backend.clone());
+                }
+            }
+            if renewed_at.elapsed() >= RENEWAL {
+                self.keep_claim().await?;
+                renewed_at = clock::now();
+            }
+        }
+        Ok(failing)
+    }
+
+    async fn keep_claim(&mut self) -> Result<(), Failure> {
+        self.console.show_wait("--ready is asked about each backend", self.began.elapsed());
+        let answer = self.take_step(RollStep::Renew, "").await?;
+        if answer.verdict == RollVerdict::Passed {
+            Ok(())
+        } else {
+            Err(Failure::no(format!("{}; nothing was changed", clean(&answer.why))))
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Judges the results of `--ready`: before a backend's return, under traffic, and after later turns.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::{Roll, UNCONFIRMED};
+use crate::{
+    client::{
+        protocol::{RollAnswer, RollStep, RollTurn, RollVerdict},
+        roll::turn::Stage,
+        show::span,
+    },
+    report::Failure,
+};
+
+impl Roll {
+    /// Begins a round with the addresses of this answer.
+    pub(super) fn on_addresses(&mut self, at: usize, mut answer: RollAnswer, now: Duration) {
+        let turn = &mut self.turns[at];
+        match answer.turns.pop() {
+            Some(RollTurn { endpoints, .. }) if endpoints != turn.endpoints => {
+                turn.endpoints = endpoints;
+                // The time for which another address has passed proves nothing.
+                match turn.stage {
+                    Stage::Steady => turn.steady_since = Some(now),
+                    Stage::Asking(RollStep::Review) => turn.enter(Stage::Steady, now),
+                    _ => turn.steady_since = None,
+                }
+            }
+            None if turn.stage == Stage::Ready => {
+                turn.obstacle = answer.why;
+                turn.steady_since = None;
+                turn.endpoints.clear();
+            }
+            // A backend in use is checked at its last addresses, where balancers may still send requests.
+            _ => {}
+        }
+        self.begin_round(at, now);
+    }
+
+    pub(super) fn begin_round(&mut self, at: usize, now: Duration) {
+        let turn = &mut self.turns[at];
+        let checks = turn.endpoints.iter().map(|endpoint| (at, endpoint.clone())).collect();
+        turn.begin_round(checks, now);
+    }
+
+    /// Ends a turn with a round over these earlier ones. Balancers without checks would not tell that one has died.
+    pub(super) fn recheck(&mut self, at: usize, earlier: &[RollTurn], now: Duration) {
+        let mut checks = VecDeque::new();
+        for RollTurn { backend, endpoints, .. } in earlier {
+            let Some(owner) = self.index_of(backend) else { continue };
+            checks.extend(endpoints.iter().map(|endpoint| (owner, endpoint.clone())));
+        }
+        let turn = &mut self.turns[at];
+        turn.enter(if checks.is_empty() { Stage::Done } else { Stage::Recheck }, now);
+        turn.begin_round(checks, now);
+    }
+
+    pub(super) fn pass_check(&mut self, at: usize, now: Duration) {
+        let steady = self.pace.steady;
+        let turn = &mut self.turns[at];
+        if turn.stage == Stage::Recheck {
+            turn.since = now; // the limit is for one check, since the last turn makes one for each backend
+        }
+        let Some(round_began) = turn.pass_check() else { return };
+        match turn.stage {
+            Stage::Ready => {
+                turn.obstacle = format!("--ready has not passed for {}", span(steady));
+                if now >= *turn.steady_since.get_or_insert(now) + steady {
+                    self.finish_timed(at, "ready", "ready", Vec::new(), now);
+                    self.turns[at].enter(Stage::Asking(RollStep::Undrain), now);
+                }
+            }
+            // A check that began earlier could have missed a death at the end of that time.
+            Stage::Steady if turn.steady_since.is_some_and(|since| round_began >= since + steady) => {
+                let first_use = self.first_use.remove(&at).unwrap_or_default();
+                if self.pace.can_review {
+                    turn.enter(Stage::Asking(RollStep::Review), now);
+                } else {
+                    self.end_trial(at, &first_use, now);
+                }
+            }
+            Stage::Recheck => turn.enter(Stage::Done, now),
+            _ => {}
+        }
+    }
+
+    pub(super) fn fail_check(&mut self, at: usize, fault: &str, now: Duration) {
+        let turn = &mut self.turns[at];
+        let owner = turn.fail_check().unwrap_or(at);
+        match turn.stage {
+            Stage::Ready => {
+                turn.obstacle = fault.into();
+                turn.steady_since = None;
+            }
+            // The signal that has halted the roll has also ended the check.
+            Stage::Recheck if self.is_halted => turn.enter(Stage::Done, now),
+            _ if self.is_halted => self.leave(at, UNCONFIRMED, now),
+            stage => {
+                if stage == Stage::Recheck {
+                    turn.enter(Stage::Done, now);
+                }
+                let turn = &self.turns[owner];
+                let time = now.saturating_sub(turn.returned_at).as_secs();
+                let why = format!(
+                    "the release seems bad: {} failed {time} s after its return ({fault})",
+                    turn.backend
+                );
+                self.fail(Failure::no(why));
+                self.give_up_on(owner, now);
+            }
+        }
+    }
+
+    /// Takes an answer that names returned backends which are down.
+    pub(super) fn on_down(&mut self, answer: &RollAnswer, now: Duration) {
+        self.fail(Failure::no(&answer.why));
+        for turn in &answer.turns {
+            if let Some(at) = self.index_of(&turn.backend) {
+                self.give_up_on(at, now);
+            }
+        }
+    }
+
+    pub(super) fn on_taken_out(&mut self, at: usize, answer: Result<RollAnswer, Failure>, now: Duration) {
+        if answer.is_ok_and(|answer| answer.verdict == RollVerdict::Passed) {
+            self.leave(at, "is drained again", now);
+        } else {
+            self.leave(at, "could not be drained again, and may still get requests", now);
+        }
+    }
+
+    /// Only a backend on trial is drained again. The room of an earlier turn has gone to later ones, and a fault that all
+    /// share would empty the pool.
+    fn give_up_on(&mut self, at: usize, now: Duration) {
+        self.is_release_bad = true;
+        match self.turns[at].stage {
+            Stage::TakeOut | Stage::Out => {}
+            stage if stage.is_on_trial() => self.turns[at].enter(Stage::TakeOut, now),
+            _ => self.leave(at, "is not drained, and may still get requests", now),
+        }
+    }
+
+    fn index_of(&self, backend: &str) -> Option<usize> {
+        self.turns.iter().position(|turn| turn.backend == backend)
+    }
+}

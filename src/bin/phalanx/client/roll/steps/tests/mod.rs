@@ -1,0 +1,254 @@
+//! Runs the steps against a model of the agent and the backends, and interrupts them after every action.
+
+mod model;
+
+use self::model::{Interruption, LIMIT, Model, NAMES, STEADY, TAKES, TICK, endpoint};
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn all() -> Vec<String> {
+    NAMES.map(String::from).into()
+}
+
+fn at_stage(roll: &Roll, stages: &[Stage]) -> Vec<String> {
+    let turns = roll.turns.iter().filter(|turn| stages.contains(&turn.stage));
+    turns.map(|turn| turn.backend.clone()).collect()
+}
+
+/// The condition of exit code 0.
+fn has_succeeded(roll: &Roll) -> bool {
+    roll.turns.iter().all(|turn| matches!(turn.stage, Stage::Done | Stage::Skipped))
+}
+
+/// Asserts that success means that every rolled backend was last seen ready and in use, unless another order keeps it out.
+fn check_success(model: &Model, roll: &Roll, case: &str) {
+    if !has_succeeded(roll) {
+        return;
+    }
+    for (name, backend) in model.backends.iter().filter(|(_, it)| it.runs > 0 && !it.has_foreign_drain) {
+        assert!(backend.passed_at.is_some() && backend.is_seen_in_use, "{case}: {name}");
+        assert!(!backend.was_undrained_by_other, "{case}: {name}");
+    }
+}
+
+/// The times from zero to `last`, in ticks.
+fn times_to(last: Duration) -> impl Iterator<Item = Duration> {
+    (0..).map(|ticks| TICK * ticks).take_while(move |time| *time <= last)
+}
+
+fn messages(roll: &Roll) -> Vec<&str> {
+    roll.failures.iter().map(Failure::message).collect()
+}
+
+#[test]
+fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
+    let mut model = Model::new();
+    let roll = model.roll(&all(), 1, None);
+    let steps: Vec<_> = roll.finished.iter().map(|step| (step.turn, step.name)).collect();
+    let expected = (0..4).flat_map(|turn| ["drain", "run", "ready", "use"].map(|name| (turn, name)));
+    assert_eq!(steps, expected.collect::<Vec<_>>());
+    assert_eq!(model.most_out, 1);
+    assert_eq!(model.runs(), [1; 4]);
+}
+
+#[test]
+fn backends_go_at_once_as_far_as_the_floor_has_room() {
+    for at_once in [2, 4] {
+        let mut model = Model::new();
+        let roll = model.roll(&all(), at_once, None);
+        assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
+        assert_eq!(model.most_out, 2);
+    }
+}
+
+#[test]
+fn after_an_interruption_at_any_point_the_named_backends_finish_the_job() {
+    use Interruption::{AgentKilled, AnswerLost, ClientKilled, LostClaim, Signal};
+
+    for at_once in [1, 2] {
+        let mut whole = Model::new();
+        whole.roll(&all(), at_once, None);
+        for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
+            for number in 0..whole.actions {
+                interrupt_and_go_on(at_once, number, interruption);
+            }
+        }
+    }
+}
+
+fn interrupt_and_go_on(at_once: usize, number: usize, interruption: Interruption) {
+    let case = format!("{interruption:?} at action {number}, {at_once} at once");
+    let mut model = Model::new();
+    let roll = model.roll(&all(), at_once, Some((number, interruption)));
+    check_success(&model, &roll, &case);
+    let mut rest = all();
+    if interruption != Interruption::ClientKilled {
+        let named = at_stage(&roll, &[Stage::Out]);
+        assert!(model.out().iter().all(|name| named.contains(name)), "{case}: a backend is out in silence");
+        for name in at_stage(&roll, &[Stage::Untouched]) {
+            assert_eq!(model.backends[&name].runs, 0, "{case}");
+        }
+        if interruption == Interruption::Signal {
+            assert!(
+                named.iter().all(|name| model.backends[name].runs == 1),
+                "{case}: a drain is not withdrawn"
+            );
+        }
+        rest = at_stage(&roll, &[Stage::Out, Stage::Untouched]);
+    }
+    let next = model.roll(&rest, at_once, None);
+    assert_eq!(messages(&next), [""; 0], "{case}");
+    assert_eq!(model.out(), [""; 0], "{case}");
+    assert!(model.runs().iter().all(|runs| (1..=2).contains(runs)), "{case}");
+    assert!(model.most_out <= 2, "{case}");
+}
+
+#[test]
+fn a_backend_that_never_becomes_ready_stays_drained_and_stops_the_roll() {
+    let mut model = Model::new();
+    model.never_ready = ["web-2"].into();
+    let roll = model.roll(&all(), 1, None);
+    assert_eq!(messages(&roll), ["web-2 is not ready within 20s, and stays drained"]);
+    assert_eq!(model.out(), ["web-2"]);
+    assert_eq!(model.runs(), [1, 1, 0, 0]);
+}
+
+#[test]
+fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
+    let mut model = Model::new();
+    model.failing_run = true;
+    model.never_ready = NAMES.into();
+    model.roll(&all(), 2, None);
+    assert_eq!(model.runs(), [1, 0, 0, 0]);
+    for number in 0..8 {
+        model.roll(&all(), 1, Some((number, Interruption::Signal)));
+        assert_eq!(model.out(), ["web-1"]);
+    }
+}
+
+#[test]
+fn a_drain_that_does_not_end_is_withdrawn() {
+    let mut model = Model::new();
+    model.never_drained = true;
+    let roll = model.roll(&all(), 1, None);
+    assert_eq!(messages(&roll), ["web-1 is not drained within 20s (not yet)"]);
+    assert_eq!(at_stage(&roll, &[Stage::Untouched]), NAMES);
+    assert_eq!(model.out(), [""; 0]);
+}
+
+#[test]
+fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
+    let pace = Pace { at_once: 1, steady: STEADY, limit: SECOND * 3, can_review: false }; // it ends during the steady time
+    let mut roll = Roll::new(std::iter::once("host".into()), pace);
+    roll.turns[0].endpoints = ["web", "api"].map(|name| endpoint(name, "")).into();
+    roll.turns[0].enter(Stage::Ready, Duration::ZERO);
+    let mut now = Duration::ZERO;
+    loop {
+        match roll.next(now) {
+            Action::Check(at, endpoint) => {
+                let fails = endpoint.name == "api" && now == SECOND;
+                roll.on_exit(at, if fails { Err("failed".into()) } else { Ok(()) }, now);
+            }
+            Action::Renew => roll.on_renewal(Ok(RollAnswer::passed()), now),
+            Action::Pause => now += TICK,
+            action => break assert_eq!(action, Action::Ask(0, RollStep::Undrain)),
+        }
+    }
+    assert_eq!(now, SECOND * 2 + STEADY);
+}
+
+#[test]
+fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend() {
+    for (at_once, has_checks) in [(1, false), (1, true), (4, false), (4, true)] {
+        for lifetime in times_to(STEADY + TAKES) {
+            let case = format!("after {lifetime:?}, {at_once} at once, checks: {has_checks}");
+            let mut model = Model::new();
+            model.lifetime = Some(lifetime);
+            model.has_checks = has_checks;
+            let roll = model.roll(&all(), at_once, None);
+            assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
+            assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
+            let said = messages(&roll);
+            assert!(said[0].starts_with("the release seems bad: web-1 failed"), "{case}: {said:?}");
+            assert_eq!(said[1..], ["web-1 is drained again"], "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success() {
+    let mut whole = Model::new();
+    whole.roll(&all(), 1, None);
+    let turn_takes = whole.now / 4;
+    for (at_once, has_checks) in [(1, false), (1, true), (2, false), (2, true)] {
+        for lifetime in times_to(whole.now) {
+            let case = format!("after {lifetime:?}, {at_once} at once, checks: {has_checks}");
+            let mut model = Model::new();
+            model.lifetime = Some(lifetime);
+            model.has_checks = has_checks;
+            let roll = model.roll(&all(), at_once, None);
+            check_success(&model, &roll, &case);
+            let first_death = model.backends["web-1"].dies_at.unwrap();
+            assert_eq!(has_succeeded(&roll), first_death > model.now, "{case}");
+            assert!(model.now <= first_death + turn_takes, "{case}: it ends at {:?}", model.now);
+        }
+    }
+}
+
+#[test]
+fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
+    // The model asserts at each return that the new address has passed for the steady time.
+    for moves_after in times_to(LIMIT / 2) {
+        let mut model = Model::new();
+        model.moves_after = Some(moves_after);
+        let roll = model.roll(&all(), 1, None);
+        assert_eq!(messages(&roll), [""; 0], "{moves_after:?}");
+        check_success(&model, &roll, &format!("{moves_after:?}"));
+    }
+}
+
+#[test]
+fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_maintenance_is() {
+    for at_once in [1, 2] {
+        let mut whole = Model::new();
+        whole.roll(&all(), at_once, None);
+        for number in 0..whole.actions {
+            let case = format!("at action {number}, {at_once} at once");
+            let mut model = Model::new();
+            let roll = model.roll(&all(), at_once, Some((number, Interruption::Undrain)));
+            let was_undrained = model.backends.values().any(|backend| backend.was_undrained_by_other);
+            assert_eq!(has_succeeded(&roll), !was_undrained, "{case}");
+
+            let mut model = Model::new();
+            model.has_checks = true;
+            let roll = model.roll(&all(), at_once, Some((number, Interruption::Maintenance)));
+            assert_eq!(messages(&roll), [""; 0], "{case}");
+            check_success(&model, &roll, &case);
+        }
+    }
+}
+
+#[test]
+fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
+    let mut model = Model::new();
+    model.is_agent_older = true;
+    assert_eq!(at_stage(&model.roll(&all(), 1, None), &[Stage::Done]), NAMES);
+    model.lifetime = Some(STEADY);
+    let roll = model.roll(&all(), 1, None);
+    assert_eq!(model.runs(), [2, 1, 1, 1]);
+    assert_eq!(messages(&roll)[1], "web-1 could not be drained again, and may still get requests");
+}
+
+#[test]
+fn a_signal_during_a_deploy_warns_of_its_remote_command() {
+    let mut whole = Model::new();
+    whole.roll(&all(), 1, None);
+    for number in 0..whole.actions {
+        let mut model = Model::new();
+        let roll = model.roll(&all(), 1, Some((number, Interruption::Signal)));
+        let has = |words| messages(&roll).iter().any(|message| message.contains(words));
+        assert_eq!(has("may still be running"), has("--run was interrupted"), "{:?}", messages(&roll));
+        assert!(!has("the release seems bad"), "{:?}", messages(&roll));
+    }
+}

@@ -1,0 +1,319 @@
+//! A model of the agent and the backends, which runs the steps of a roll and checks each action.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use crate::{
+    client::{
+        protocol::{RollAnswer, RollEndpoint, RollStep, RollTurn, RollVerdict},
+        roll::steps::{Action, Pace, Roll},
+    },
+    report::Failure,
+};
+
+pub(super) const NAMES: [&str; 4] = ["web-1", "web-2", "web-3", "web-4"];
+pub(super) const TICK: Duration = Duration::from_millis(250);
+pub(super) const STEADY: Duration = Duration::from_secs(2);
+pub(super) const LIMIT: Duration = Duration::from_secs(20);
+/// The time of a drain, of `--run`, of a backend's start after that, and of its return to the last balancer.
+pub(super) const TAKES: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interruption {
+    Signal,
+    LostClaim,
+    AgentKilled,
+    /// The agent carries out one more request, and dies before it answers.
+    AnswerLost,
+    ClientKilled,
+    /// Somebody ends the drains of the roll.
+    Undrain,
+    /// Somebody drains web-2, and stops it once the roll has returned it.
+    Maintenance,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct ModelBackend {
+    pub(super) drained_since: Option<Duration>,
+    used_from: Duration,
+    /// The time from which it can serve. `Duration::MAX` after a deploy that was cut short.
+    works_from: Duration,
+    pub(super) dies_at: Option<Duration>,
+    /// The time at which it goes to its other address.
+    pub(super) moves_at: Option<Duration>,
+    pub(super) runs: usize,
+    was_inherited: bool,
+    /// The roll has seen it in use since its deploy, and has not been told of a failure.
+    is_returned: bool,
+    pub(super) has_foreign_drain: bool,
+    pub(super) was_undrained_by_other: bool,
+    /// The time of the last `--ready`, if that passed.
+    pub(super) passed_at: Option<Duration>,
+    /// The agent's last answer on it was that every balancer uses it.
+    pub(super) is_seen_in_use: bool,
+}
+
+impl ModelBackend {
+    fn address(&self, now: Duration) -> &'static str {
+        if self.moves_at.is_some_and(|at| at <= now) { "new" } else { "old" }
+    }
+
+    fn is_dead(&self, now: Duration) -> bool {
+        self.dies_at.is_some_and(|at| at <= now)
+    }
+}
+
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent faults")]
+pub(super) struct Model {
+    pub(super) now: Duration,
+    pub(super) backends: BTreeMap<String, ModelBackend>,
+    /// The running commands by turn, each with its end and result.
+    commands: BTreeMap<usize, (Duration, Result<(), String>)>,
+    interruption: Option<Interruption>,
+    pub(super) never_ready: BTreeSet<&'static str>,
+    pub(super) never_drained: bool,
+    pub(super) failing_run: bool,
+    /// The new release dies this long after its first request.
+    pub(super) lifetime: Option<Duration>,
+    /// Each backend gets another address this long after its `--run` has begun.
+    pub(super) moves_after: Option<Duration>,
+    /// The balancers notice a dead backend.
+    pub(super) has_checks: bool,
+    pub(super) is_agent_older: bool,
+    pub(super) most_out: usize,
+    pub(super) actions: usize,
+}
+
+impl Model {
+    pub(super) fn new() -> Self {
+        Self { backends: NAMES.map(|name| (name.into(), ModelBackend::default())).into(), ..Self::default() }
+    }
+
+    /// Rolls the backends, those with a drain first, with an interruption before the action of that number.
+    pub(super) fn roll(
+        &mut self,
+        names: &[String],
+        at_once: usize,
+        planned: Option<(usize, Interruption)>,
+    ) -> Roll {
+        let mut names = names.to_vec();
+        names.sort_by_key(|name| self.backends[name].drained_since.is_none());
+        let pace = Pace { at_once, steady: STEADY, limit: LIMIT, can_review: !self.is_agent_older };
+        let mut roll = Roll::new(names.into_iter(), pace);
+        self.interruption = None;
+        self.actions = 0;
+        for backend in self.backends.values_mut() {
+            backend.is_returned = false;
+        }
+        loop {
+            if let Some((_, interruption)) = planned.filter(|(number, _)| *number == self.actions) {
+                self.interrupt(&mut roll, interruption);
+            }
+            self.actions += 1;
+            if self.interruption == Some(Interruption::ClientKilled) || !self.act(&mut roll) {
+                self.commands.clear();
+                return roll;
+            }
+            self.most_out = self.most_out.max(self.out().len());
+        }
+    }
+
+    /// The backends that the roll keeps from taking requests.
+    pub(super) fn out(&self) -> Vec<String> {
+        let is_out = |backend: &ModelBackend| backend.drained_since.is_some() || self.now < backend.used_from;
+        self.backends.iter().filter(|(_, backend)| is_out(backend)).map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(super) fn runs(&self) -> Vec<usize> {
+        self.backends.values().map(|backend| backend.runs).collect()
+    }
+
+    fn interrupt(&mut self, roll: &mut Roll, interruption: Interruption) {
+        self.interruption = Some(interruption);
+        match interruption {
+            Interruption::Signal => {
+                roll.interrupt();
+                for (at, command) in &mut self.commands {
+                    if command.0 > self.now {
+                        self.backends.get_mut(&roll.turns[*at].backend).unwrap().works_from = Duration::MAX;
+                    }
+                    *command = (self.now, Err("was interrupted".into()));
+                }
+            }
+            Interruption::Undrain => {
+                for backend in self.backends.values_mut() {
+                    backend.was_undrained_by_other = backend.drained_since.take().is_some();
+                }
+            }
+            Interruption::Maintenance => self.backends.get_mut("web-2").unwrap().has_foreign_drain = true,
+            _ => {}
+        }
+    }
+
+    /// Carries out one action. Returns whether the roll goes on.
+    fn act(&mut self, roll: &mut Roll) -> bool {
+        let now = self.now;
+        for (at, (_, result)) in self.commands.iter().filter(|(_, (end, _))| *end <= now) {
+            roll.on_exit(*at, result.clone(), now);
+        }
+        self.commands.retain(|_, (end, _)| *end > now);
+        let action = roll.next(now);
+        self.commands.retain(|at, _| roll.turns[*at].is_busy);
+        match action {
+            Action::Ask(at, step) => roll.on_answer(at, step, self.ask(step, &roll.turns[at].backend), now),
+            Action::Renew => roll.on_renewal(self.ask(RollStep::Renew, NAMES[0]), now),
+            Action::Run(at, endpoint) => self.run(at, &endpoint.name),
+            Action::Check(at, endpoint) => self.check(at, &endpoint),
+            Action::Pause => self.now += TICK,
+            Action::End => {
+                assert!(self.commands.is_empty(), "a roll waits for its commands");
+                return false;
+            }
+        }
+        true
+    }
+
+    fn run(&mut self, at: usize, name: &str) {
+        assert_ne!(self.interruption, Some(Interruption::Signal), "a command starts after a signal");
+        let has_first = self.backends.values().any(|it| it.runs > 0 && it.drained_since.is_none());
+        assert!(has_first || self.commands.is_empty(), "the first backend goes alone");
+        let backend = self.backends.get_mut(name).unwrap();
+        let is_drained = backend.drained_since.is_some_and(|since| self.now >= since + TAKES);
+        assert!(is_drained || backend.was_undrained_by_other, "{name} is not drained");
+        backend.runs += 1;
+        backend.works_from =
+            if self.never_ready.contains(name) { Duration::MAX } else { self.now + TAKES * 2 };
+        backend.moves_at = self.moves_after.map(|after| self.now + after);
+        backend.passed_at = None;
+        backend.is_seen_in_use = false;
+        let result = if self.failing_run { Err("failed".into()) } else { Ok(()) };
+        self.commands.insert(at, (self.now + TAKES, result));
+    }
+
+    fn check(&mut self, at: usize, endpoint: &RollEndpoint) {
+        let now = self.now;
+        let backend = self.backends.get_mut(&endpoint.name).unwrap();
+        let works =
+            backend.works_from <= now && !backend.is_dead(now) && endpoint.address == backend.address(now);
+        backend.passed_at = works.then_some(now);
+        self.commands.insert(at, (now, if works { Ok(()) } else { Err("failed".into()) }));
+    }
+
+    fn ask(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
+        let is_new = matches!(step, RollStep::Addresses | RollStep::Review);
+        assert!(!(is_new && self.is_agent_older), "an older agent is asked for {step:?}");
+        let needs_claim = !matches!(step, RollStep::Withdraw | RollStep::InUse | RollStep::Review);
+        match self.interruption {
+            Some(Interruption::LostClaim) if needs_claim => Ok(RollAnswer::new(RollVerdict::Stopped, "lost")),
+            Some(Interruption::AgentKilled) => Err(Failure::unheard("it hung up")),
+            Some(Interruption::AnswerLost) => {
+                self.answer(step, name);
+                self.interruption = Some(Interruption::AgentKilled);
+                Err(Failure::unheard("it hung up"))
+            }
+            _ if self.is_agent_older && step == RollStep::Drain && self.backends[name].is_returned => {
+                Err(Failure::new("it has no turn"))
+            }
+            _ => Ok(self.answer(step, name)),
+        }
+    }
+
+    fn answer(&mut self, step: RollStep, name: &str) -> RollAnswer {
+        if let Some(answer) = self.stop(step, name) {
+            return answer;
+        }
+        let now = self.now;
+        let has_room = self.out().iter().filter(|other| *other != name).count() < NAMES.len() / 2;
+        let mut answer = RollAnswer::passed();
+        answer.turns = match step {
+            RollStep::Room | RollStep::Addresses => self.turns(|other, _| other == name),
+            RollStep::Review => {
+                self.turns(|other, it| other != name && it.is_returned && !it.has_foreign_drain)
+            }
+            _ => Vec::new(),
+        };
+        let backend = self.backends.get_mut(name).unwrap();
+        let passes = match step {
+            RollStep::Room | RollStep::InUse | RollStep::Review if backend.has_foreign_drain => {
+                backend.dies_at = Some(now);
+                backend.is_returned = false;
+                answer.verdict = RollVerdict::Skipped;
+                return answer;
+            }
+            RollStep::Room => {
+                backend.was_inherited = backend.drained_since.is_some();
+                has_room
+            }
+            RollStep::Drain => {
+                backend.drained_since.get_or_insert(now);
+                backend.is_returned = false;
+                true
+            }
+            RollStep::Drained => !self.never_drained && now >= backend.drained_since.unwrap() + TAKES,
+            RollStep::Withdraw if backend.was_inherited => return RollAnswer::new(RollVerdict::Skipped, ""),
+            RollStep::Withdraw => {
+                assert!(backend.works_from <= now, "{name} is not ready");
+                backend.drained_since = None;
+                true
+            }
+            RollStep::Undrain => {
+                let moved_at = backend.moves_at.filter(|at| Some(*at) <= backend.passed_at);
+                let since = backend.works_from.max(moved_at.unwrap_or_default());
+                assert!(since.saturating_add(STEADY) <= now, "{name} is not ready at its address");
+                backend.drained_since = None;
+                backend.used_from = now + TAKES;
+                backend.dies_at = self.lifetime.map(|lifetime| now + lifetime); // the first balancer is at once
+                true
+            }
+            RollStep::InUse | RollStep::Review => {
+                backend.is_seen_in_use =
+                    now >= backend.used_from && !(self.has_checks && backend.is_dead(now));
+                backend.is_returned |= backend.is_seen_in_use;
+                backend.is_seen_in_use
+            }
+            _ => true,
+        };
+        if passes { answer } else { RollAnswer::new(RollVerdict::Waiting, "not yet") }
+    }
+
+    /// The answer by which the agent stops a roll whose drain has ended, or whose earlier backends are down.
+    fn stop(&mut self, step: RollStep, name: &str) -> Option<RollAnswer> {
+        let now = self.now;
+        let mut answer = RollAnswer::new(RollVerdict::Stopped, "stopped");
+        if matches!(step, RollStep::Drained | RollStep::Addresses | RollStep::Undrain) {
+            answer.is_undrained = self.backends[name].was_undrained_by_other;
+            return answer.is_undrained.then_some(answer);
+        }
+        if !matches!(step, RollStep::Room | RollStep::Review) || !self.has_checks || self.is_agent_older {
+            return None;
+        }
+        answer.turns = self.turns(|_, it| it.is_returned && it.is_dead(now) && !it.has_foreign_drain);
+        for turn in &answer.turns {
+            let backend = self.backends.get_mut(&turn.backend).unwrap();
+            backend.is_returned = false;
+            backend.is_seen_in_use = false;
+        }
+        (!answer.turns.is_empty()).then_some(answer)
+    }
+
+    fn turns(&self, is_meant: impl Fn(&str, &ModelBackend) -> bool) -> Vec<RollTurn> {
+        let mut turns = Vec::new();
+        for (name, backend) in self.backends.iter().filter(|(name, backend)| is_meant(name, backend)) {
+            let mut turn = RollTurn::default();
+            turn.backend.clone_from(name);
+            turn.endpoints.push(endpoint(name, backend.address(self.now)));
+            turns.push(turn);
+        }
+        turns
+    }
+}
+
+pub(super) fn endpoint(name: &str, address: &str) -> RollEndpoint {
+    let mut endpoint = RollEndpoint::default();
+    endpoint.name = name.into();
+    endpoint.address = address.into();
+    endpoint
+}

@@ -1,0 +1,143 @@
+//! One backend's turn in a roll: its stage, and its rounds of `--ready`.
+
+use std::{collections::VecDeque, time::Duration};
+
+use crate::client::protocol::{RollEndpoint, RollStep};
+
+/// The interval between the beginnings of two rounds of `--ready`.
+const ROUND: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The backend is as it was.
+    Untouched,
+    Asking(RollStep),
+    Run,
+    Ready,
+    /// The backend is in use, and must keep passing `--ready`.
+    Steady,
+    /// The backend has proved steady, and `--ready` is asked about those of earlier turns.
+    Recheck,
+    /// The backend has failed after its return, and is to be drained again.
+    TakeOut,
+    Done,
+    Skipped,
+    /// The roll has left the backend out of use, or may have.
+    Out,
+}
+
+impl Stage {
+    /// Whether the backend is undrained, and has not proved steady yet.
+    pub(super) const fn is_on_trial(self) -> bool {
+        matches!(self, Self::Asking(RollStep::InUse | RollStep::Review) | Self::Steady)
+    }
+}
+
+/// The next thing that a turn does.
+pub(super) enum TurnAction {
+    Ask(RollStep),
+    Run(RollEndpoint),
+    Check(RollEndpoint),
+    /// A round of `--ready` is due, for which the addresses are needed.
+    BeginRound,
+}
+
+pub(super) struct Turn {
+    pub(super) backend: String,
+    pub(super) stage: Stage,
+    /// The beginning of the stage.
+    pub(super) since: Duration,
+    /// The last reason for which the stage has not passed.
+    pub(super) obstacle: String,
+    /// A command of the turn runs. It must be killed if this turns false before its end.
+    pub(super) is_busy: bool,
+    pub(super) endpoints: Vec<RollEndpoint>,
+    /// The time since which the present addresses have passed `--ready` in this stage.
+    pub(super) steady_since: Option<Duration>,
+    /// The time of the undrain.
+    pub(super) returned_at: Duration,
+    pub(super) question_due: Duration,
+    round_due: Duration,
+    round_began: Duration,
+    /// The checks that are left of this round, each with the index of the turn that owns the address.
+    checks: VecDeque<(usize, RollEndpoint)>,
+}
+
+impl Turn {
+    pub(super) const fn new(backend: String) -> Self {
+        Self {
+            backend,
+            stage: Stage::Untouched,
+            since: Duration::ZERO,
+            obstacle: String::new(),
+            is_busy: false,
+            endpoints: Vec::new(),
+            steady_since: None,
+            returned_at: Duration::ZERO,
+            question_due: Duration::ZERO,
+            round_due: Duration::ZERO,
+            round_began: Duration::ZERO,
+            checks: VecDeque::new(),
+        }
+    }
+
+    pub(super) const fn is_active(&self) -> bool {
+        !matches!(self.stage, Stage::Untouched | Stage::Done | Stage::Skipped | Stage::Out)
+    }
+
+    pub(super) const fn time_in_step(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.since)
+    }
+
+    pub(super) fn enter(&mut self, stage: Stage, now: Duration) {
+        self.stage = stage;
+        self.since = now;
+        self.question_due = now;
+        self.round_due = if matches!(stage, Stage::Asking(_)) { now + ROUND } else { now };
+        self.obstacle.clear();
+        self.is_busy = false;
+        self.steady_since = (stage == Stage::Steady).then_some(now);
+        self.checks.clear();
+    }
+
+    /// The next action with its time; `None` while a command runs, or if the turn is not active.
+    pub(super) fn next_action(&self) -> Option<(Duration, TurnAction)> {
+        if self.is_busy {
+            return None;
+        }
+        if let Some((_, endpoint)) = self.checks.front() {
+            return Some((self.round_began, TurnAction::Check(endpoint.clone())));
+        }
+        let round = (self.round_due, TurnAction::BeginRound);
+        match self.stage {
+            Stage::Ready | Stage::Steady => Some(round),
+            // The first balancer sends requests long before the last one may answer.
+            stage if stage.is_on_trial() && self.round_due < self.question_due => Some(round),
+            Stage::Asking(step) => Some((self.question_due, TurnAction::Ask(step))),
+            Stage::TakeOut => Some((self.question_due, TurnAction::Ask(RollStep::Drain))),
+            Stage::Run => {
+                Some((self.since, TurnAction::Run(self.endpoints.first().cloned().unwrap_or_default())))
+            }
+            _ => None,
+        }
+    }
+
+    /// Begins a round over these addresses, each with the index of its turn. A round may be empty.
+    pub(super) fn begin_round(&mut self, checks: VecDeque<(usize, RollEndpoint)>, now: Duration) {
+        self.checks = checks;
+        self.round_began = now;
+        self.round_due = now + ROUND;
+    }
+
+    /// Takes a check that has passed. If that ends the round, returns the time at which the round began.
+    pub(super) fn pass_check(&mut self) -> Option<Duration> {
+        self.checks.pop_front();
+        self.checks.is_empty().then_some(self.round_began)
+    }
+
+    /// Takes a check that has failed, which ends the round. Returns the index of the turn that owns the address.
+    pub(super) fn fail_check(&mut self) -> Option<usize> {
+        let (owner, _) = std::mem::take(&mut self.checks).pop_front()?;
+        Some(owner)
+    }
+}
