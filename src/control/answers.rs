@@ -10,7 +10,7 @@ use crate::{
     NodeId,
     lb::{
         Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin, PoolServer,
-        external::Unused, roll_claim::RollClaim,
+        are_apart, external::Unused, roll_claim::RollClaim,
     },
 };
 
@@ -57,6 +57,28 @@ pub struct BackendList {
     /// The rolls that are under way.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rolls: Vec<RollClaim>,
+    /// The balancers whose backends are not known.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unread: Vec<UnreadBalancer>,
+}
+
+/// A balancer that its agent has not read since it started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct UnreadBalancer {
+    /// The node and the balancer's name.
+    pub place: String,
+    pub why: String,
+    /// The only pools that it can serve, if that is known.
+    pub pools: Option<BTreeSet<String>>,
+}
+
+impl UnreadBalancer {
+    /// Says why the balancer's use of backends in these pools is not known, unless it cannot serve them.
+    pub(super) fn doubt_on(&self, pools: &BTreeSet<String>) -> Option<String> {
+        (!are_apart(pools, self.pools.as_ref())).then(|| format!("{}: {}", self.place, self.why))
+    }
 }
 
 /// A [`BackendView`](crate::lb::BackendView) with readable times, and the balancers that have the backend.

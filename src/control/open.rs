@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{sync::Mutex, time::Instant};
 
-use super::answers::AtBalancer;
+use super::answers::{AtBalancer, UnreadBalancer};
 use crate::{
     DirectFault, Error, NodeId,
     lb::{BalancerCondition, BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused},
@@ -72,6 +72,14 @@ impl BalancerReports {
         let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
         let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
         statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why)
+    }
+
+    pub(super) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {
+        self.balancers().filter(|(.., view)| view.is_unread()).map(|(node, name, view)| UnreadBalancer {
+            place: format!("{node}/{name}"),
+            why: view.status().why,
+            pools: view.pools.clone(),
+        })
     }
 
     /// The backends of all balancers, with repetitions.

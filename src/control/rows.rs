@@ -79,6 +79,7 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         frozen: fleet.is_frozen(),
         observing: fleet.is_observing(),
         rolls: roll::running(service.cluster()),
+        unread: seen.unread().collect(),
     })
 }
 

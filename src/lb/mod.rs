@@ -109,6 +109,8 @@ pub(crate) mod table;
 mod tests;
 pub(crate) mod value;
 
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::drain::are_apart;
 pub use self::{
     backends::{Backend, BackendLabels, Backends},
     circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},

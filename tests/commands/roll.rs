@@ -3,13 +3,13 @@
 mod plans;
 mod releases;
 
-use std::{fs, process::Stdio};
+use std::{fs, io::Write as _, process::Stdio};
 
 use serde_json::{Value, json};
 
 use crate::support::{
     agents::{Agent, Desk, PHALANX},
-    process::outcome,
+    process::{Process, outcome},
     skip::require,
     wait::until,
 };
@@ -344,6 +344,34 @@ async fn a_command_that_asks_at_the_terminal_fails_at_once() {
     assert_eq!(ran.code, Some(5), "{}", ran.out);
     assert!(ran.out.contains("have no terminal") && ran.out.contains("--run ended with"), "{}", ran.out);
     assert!(!ran.out.contains("password:"), "{}", ran.out);
+}
+
+#[tokio::test]
+async fn an_answer_to_a_remote_prompt_is_neither_echoed_nor_left_for_the_shell() {
+    if !require("script", "--version") {
+        return;
+    }
+    let desk = Desk::new();
+    let [agent, _] = &two_agents(&desk, 2).await;
+    let roll = format!("{PHALANX} roll web-1 --run 'sh ask' --ready true");
+    // A signal from the keyboard would discard the input by itself, so the test ends the command.
+    desk.write("ask", "echo $$ >pid; printf 'Password: '; exec sleep 600");
+    let line = format!("{roll}; echo ended; read next; echo \"shell: $next\"");
+    let mut terminal = desk.command_of("script", &["-qec", &line, "/dev/null"]);
+    terminal.env("PHALANX_SOCKET", &agent.socket).env("TERM", "xterm").stdin(Stdio::piped());
+    let mut session = Process::spawn(terminal.stdout(fs::File::create(desk.path("screen")).unwrap()));
+    let mut keyboard = session.0.stdin.take().unwrap();
+    until("the prompt is shown", || desk.read("screen").contains("Password: ")).await;
+    keyboard.write_all(b"hunter2\n").unwrap();
+    let seconds = || desk.read("screen").matches("running, ").count();
+    let before = seconds();
+    until("the terminal has passed on the screen twice since", || seconds() > before + 1).await;
+    assert!(desk.command_of("kill", &[desk.read("pid").trim()]).status().unwrap().success());
+    until("the roll has ended", || desk.read("screen").contains("ended\r\n")).await;
+    keyboard.write_all(b"ls\n").unwrap();
+    session.ended().await;
+    let screen = desk.read("screen");
+    assert!(screen.ends_with("ls\r\nshell: ls\r\n") && !screen.contains("hunter2"), "{screen:?}");
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ Exit codes:
   2  wrong arguments
   3  it failed, or the user or node lacks the right; the message says why, what to do, and what was left behind
   4  no agent answers within 5 s, or it has ended
-  5  a roll has left a backend out of use
+  5  a roll has left a backend out of use, or failing
 
 With --json there is one JSON object on the standard output, also when it fails (exit codes 1, 3, 4 and 5):
 \"command\", \"ok\", \"message\", \"next\" (commands), \"error\" (when it failed), and what the command adds.

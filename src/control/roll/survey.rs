@@ -19,7 +19,7 @@ use crate::{
         sources,
         targets::near,
     },
-    lb::{BalancerView, Fleet, Order, PoolServer, roll_claim::is_of_roll},
+    lb::{BalancerView, Fleet, Order, PoolServer, are_apart, roll_claim::is_of_roll},
     util::shown::{self, listed},
 };
 
@@ -96,10 +96,7 @@ impl<'a> Survey<'a> {
         {
             return Some(format!("{node} does not answer"));
         }
-        let is_unread = |view: &BalancerView| view.is_silent && view.carried.is_empty();
-        let (node, name, view) =
-            self.seen.balancers().find(|(.., view)| is_unread(view) && view.may_serve(pools))?;
-        Some(format!("{node}/{name}: {}", view.status().why))
+        self.seen.unread().find_map(|balancer| balancer.doubt_on(pools))
     }
 
     /// One word for each backend of a pool.
@@ -232,7 +229,10 @@ impl<'a> Survey<'a> {
         // A balancer that has not been heard may use the backend.
         let pools = found.pools();
         let has_silent = !self.seen.silent.is_empty()
-            || self.seen.balancers().any(|(.., view)| view.is_silent && view.may_serve(&pools));
+            || self
+                .seen
+                .balancers()
+                .any(|(.., view)| view.is_silent && !are_apart(&pools, view.pools.as_ref()));
         if has_silent || usage.is_used() {
             TurnStanding::Working
         } else if usage.obstacles().next().is_some() {

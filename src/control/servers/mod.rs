@@ -141,6 +141,8 @@ impl BackendList {
                 servers.insert(by_name("", word));
             }
             usage.add(&servers, &use_of);
+            let pools = servers.into_iter().map(|server| server.pool).collect();
+            usage.pending.extend(self.unread.iter().filter_map(|balancer| balancer.doubt_on(&pools)));
         }
         usage
     }

@@ -303,16 +303,14 @@ impl BalancerView {
         target.contains(['/', ':']) && self.servers.iter().any(|server| server.has_scope(target))
     }
 
-    /// Whether the balancer can have backends of one of these pools.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) fn may_serve(&self, pools: &BTreeSet<String>) -> bool {
-        !are_apart(pools, self.pools.as_ref())
+    /// Whether the balancer has never answered, so that its backends are not known.
+    pub(crate) fn is_unread(&self) -> bool {
+        self.is_silent && self.carried.is_empty()
     }
 
     /// Whether the balancer has never answered, and cannot serve the pools of a drain.
     pub(crate) fn is_unconcerned(&self, target: &str, drain: &Drain) -> bool {
-        self.is_silent
-            && self.carried.is_empty()
+        self.is_unread()
             && are_apart(&drain.pools, self.pools.as_ref())
             && !self.servers.iter().any(|server| server.is_meant_by(target))
     }
@@ -368,7 +366,7 @@ impl BalancerView {
 }
 
 /// Whether a backend's `pools` are known to be none of those that a balancer `serves`.
-pub(super) fn are_apart(pools: &BTreeSet<String>, serves: Option<&BTreeSet<String>>) -> bool {
+pub(crate) fn are_apart(pools: &BTreeSet<String>, serves: Option<&BTreeSet<String>>) -> bool {
     // A backend without a pool may be in any.
     let is_known = !pools.is_empty() && !pools.contains("");
     is_known && serves.is_some_and(|serves| serves.is_disjoint(pools))

@@ -17,6 +17,8 @@ use std::time::{Duration, SystemTime};
 use futures_core::Stream as _;
 use serde::{Deserialize, Serialize};
 
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::evidence::are_apart;
 pub use self::evidence::{
     BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused, UnusedCause,
 };

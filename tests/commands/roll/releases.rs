@@ -49,6 +49,7 @@ async fn a_backend_that_dies_during_a_later_turn_stops_the_roll_even_after_the_l
             [&last["left_out"], &last["done"], &last["untouched"]],
             [&json!(["web-1"]), &done, &untouched]
         );
+        assert!(stopped.err.contains("next: phalanx roll web-1 web-2 web-3 "), "{}", stopped.err);
         release(&desk, "web-1.bad");
     }
     desk.write(

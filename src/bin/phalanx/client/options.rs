@@ -203,7 +203,7 @@ Examples:
     ///
     /// For each backend: wait for room above the floor, drain it, run --run, wait until --ready passes, undrain it, and
     /// wait until it has stayed ready in use. The commands run here without a terminal, and get `BACKEND`, `BACKEND_HOST` and
-    /// `BACKEND_ADDRESS`. The first failure stops the roll. The exit code is 5 if that leaves a backend out of use.
+    /// `BACKEND_ADDRESS`. The first failure stops the roll. The exit code is 5 if that leaves a backend out of use, or failing.
     #[command(after_help = r#"Example:
   phalanx roll --pool web --why v2 \
     --run 'ssh -o BatchMode=yes "$BACKEND_HOST" deploy v2' \
@@ -529,7 +529,7 @@ pub(crate) struct RollOptions {
     /// How many backends may be out at once; the first always goes alone. Default: 1
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) at_once: Option<u16>,
-    /// The limit of each step. Default: 10m
+    /// The limit of each step, not counting --steady. Default: 10m
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) wait: Option<std::time::Duration>,
     /// End the connections that are still open after this long of a drain. Where a balancer cannot, deploy anyway

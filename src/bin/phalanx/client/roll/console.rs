@@ -12,6 +12,7 @@ use std::{
 use serde_json::json;
 
 use super::{
+    muting::MutedTerminal,
     steps::{FinishedStep, Roll},
     turn::{Stage, Turn},
 };
@@ -41,6 +42,8 @@ struct Terminal {
     /// The finished steps of the current turns.
     parts: BTreeMap<usize, Vec<FinishedStep>>,
     status: String,
+    /// Set once a command has left a line unfinished, as a prompt does.
+    muted: Option<MutedTerminal>,
 }
 
 impl Console {
@@ -109,7 +112,7 @@ impl Terminal {
         let output = File::options().append(true).create_new(true).mode(0o600).open(&path)?;
         let unread = File::open(&path);
         fs::remove_file(&path)?;
-        Ok(Self { output, unread: unread?, parts: BTreeMap::new(), status: String::new() })
+        Ok(Self { output, unread: unread?, parts: BTreeMap::new(), status: String::new(), muted: None })
     }
 
     fn show(&mut self, roll: &Roll, finished: Vec<FinishedStep>, now: Duration) {
@@ -136,6 +139,9 @@ impl Terminal {
         }
         if !output.ends_with(b"\n") {
             output.push(b'\n'); // the status would erase an unfinished line
+            if self.muted.is_none() {
+                self.muted = MutedTerminal::mute();
+            }
         }
         self.set_status("");
         let _ = stderr().write_all(&output);

@@ -5,6 +5,7 @@
 
 mod commands;
 mod console;
+mod muting;
 mod outcome;
 mod precheck;
 mod steps;

@@ -55,7 +55,7 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
         [Stage::Done, Stage::Skipped, Stage::Out, Stage::Untouched].map(named);
     let fields =
         serde_json::json!({ "done": done, "skipped": skipped, "left_out": out, "untouched": untouched });
-    let rest = [out.as_slice(), untouched.as_slice()].concat();
+    let mut rest = [out.as_slice(), untouched.as_slice()].concat();
     // A signal in the last step has come too late to stop anything.
     if rest.is_empty() {
         let skipped =
@@ -65,6 +65,10 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
         );
     }
     let mut parts: Vec<_> = roll.failures.iter().map(|failure| failure.message().to_owned()).collect();
+    if roll.is_release_bad && !done.is_empty() {
+        parts.push(format!("the release also runs on {}", and_list(&done)));
+        rest = [out.as_slice(), done.as_slice(), untouched.as_slice()].concat();
+    }
     match untouched.len() {
         0 => {}
         1 => parts.push(format!("{} is untouched", untouched[0])),

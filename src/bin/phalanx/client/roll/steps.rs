@@ -64,7 +64,7 @@ pub(super) struct Roll {
     /// A backend has stayed ready in use.
     has_proved: bool,
     /// A backend has failed after its return.
-    is_release_bad: bool,
+    pub(super) is_release_bad: bool,
     renewal_due: Duration,
     /// The answer to `in-use` of each turn, for an agent that cannot review.
     first_use: BTreeMap<usize, RollAnswer>,
