@@ -59,7 +59,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # the agent would take variables such as PHALANX_EDGE_PORT for settings
-      shareProcessNamespace: true # a drain must see HAProxy's old workers
+      shareProcessNamespace: true # a drain must see HAProxy's processes: see docs/containers.md
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001

@@ -359,7 +359,7 @@ pub struct DrainProgress {
     pub unknown: BTreeMap<NodeId, String>,
     /// The lost nodes that have never confirmed, and are no longer waited for.
     pub unconfirmed: BTreeSet<NodeId>,
-    /// The old workers that may still send a request, and that only a strict wait waits for, by node.
+    /// The old or unseen workers that may still send a request, and that only a strict wait waits for, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<NodeId, String>,
     /// The nodes whose confirmation proves less than usual, each with the reason.
@@ -377,7 +377,7 @@ impl DrainProgress {
         } else if self.unknown.is_empty() {
             "the cluster to confirm".into()
         } else {
-            "old workers to exit".into()
+            "old workers to exit, or to be seen".into()
         };
         let ending = if self.open == 1 { "" } else { "s" };
         let text = format!("{} connection{ending} open; waiting for {awaited}", self.open);

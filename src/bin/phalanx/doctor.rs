@@ -1,4 +1,4 @@
-//! The `doctor` command: reports the faults that would prevent a start, and warns of what would not work.
+//! The `doctor` command. Reports the faults that would prevent a start or the proof of a drain, and warns of what would not work.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -20,10 +20,12 @@ const PORT: &str = "bind-port";
 pub(crate) fn doctor(config: &Path) -> Report {
     let mut diagnosis = Diagnosis::of_file(config);
     #[cfg(feature = "agent")]
-    let crate::agent::AgentDiagnosis { faults: of_agent, warnings: further, is_running } =
+    let crate::agent::AgentDiagnosis { faults: mut of_agent, balancer_faults, warnings: further, is_running } =
         crate::agent::examine(config);
     #[cfg(not(feature = "agent"))]
-    let of_agent = Vec::<String>::new();
+    let mut of_agent = Vec::<String>::new();
+    #[cfg(not(feature = "agent"))]
+    let balancer_faults = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
     let further = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
@@ -36,10 +38,13 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let Diagnosis { faults, mut warnings, node_id, cluster, not_after, .. } = diagnosis;
     warnings.extend(further);
     let name = config.display();
+    let would_start = faults.is_empty() && of_agent.is_empty();
+    let loss = if would_start { "no drain could be proved" } else { "a node would not start" };
+    of_agent.extend(balancer_faults);
     let mut report = Report::new(match faults.len() + of_agent.len() {
         0 => format!("{name}: no faults found"),
-        1 => format!("{name}: 1 fault; a node would not start"),
-        many => format!("{name}: {many} faults; a node would not start"),
+        1 => format!("{name}: 1 fault; {loss}"),
+        many => format!("{name}: {many} faults; {loss}"),
     });
     let all_faults = faults.iter().map(ToString::to_string).chain(of_agent.iter().cloned());
     report = report

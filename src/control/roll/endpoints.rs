@@ -182,8 +182,8 @@ mod tests {
 
     /// The accepted addresses of the name `a`, which is listed in pool web, and which balancers report as `POOL ADDRESS [HOST]`.
     fn accepted(listed: &str, reported: &[&str], pool: Option<&str>) -> (String, usize) {
-        let mut rules = FleetRules::default();
-        rules.backend_networks = vec!["10.0.0.0/8".parse().unwrap()];
+        let backend_networks = vec!["10.0.0.0/8".parse().unwrap()];
+        let rules = FleetRules { backend_networks, ..FleetRules::default() };
         let fleet = Fleet::attach_with(&Cluster::new(Config::default()).unwrap(), rules).unwrap();
         let entry = Backend { pool: Some("web".into()), ..Backend::at(listed) };
         let mut known = KnownServers::default();

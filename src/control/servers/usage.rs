@@ -141,7 +141,7 @@ mod tests {
     /// A balancer has srv1 in the pools web and api.
     fn list(unused: Vec<Unused>) -> BackendList {
         let servers = vec![by_name("web", "srv1"), by_name("api", "srv1")];
-        let balancers = vec![AtBalancer { servers, unused, ..AtBalancer::default() }];
+        let balancers = vec![AtBalancer { unused, servers, ..AtBalancer::default() }];
         let row = BackendRow { name: "srv1".into(), balancers, ..BackendRow::default() };
         BackendList { backends: vec![row], ..BackendList::default() }
     }

@@ -243,7 +243,8 @@ pub struct BalancerView {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lingering: BTreeMap<String, String>,
     /// The backends whose drain an old worker lacks, each with that worker's description. Such a backend is drained once
-    /// the worker has left it alone for a while, but a strict wait goes on until the worker has exited.
+    /// the worker has left it alone for a while, but a strict wait goes on until the worker has exited. An agent that
+    /// cannot see a balancer's processes enters its drained backends here too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<String, String>,
     /// The drained backends for which the evidence proves less than usual, each with the reason.

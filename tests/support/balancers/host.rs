@@ -1,6 +1,6 @@
 //! One balancer under traffic, with its agent and three backends, and the assertions on a drain's answer.
 
-use std::{fs, io, time::Duration};
+use std::{fs, io, process::Command, time::Duration};
 
 use tokio::{
     io::{AsyncWriteExt as _, BufReader},
@@ -12,7 +12,7 @@ use tokio::{
 use crate::support::{
     agents::{Agent, Desk, PHALANX},
     balancers::{
-        CONTAINER, Program,
+        Program,
         http::{Backend, Client, Load, message},
     },
     wait::{Wait, until},
@@ -27,8 +27,8 @@ pub(crate) struct Host {
     pub(crate) load: Option<Load>,
     /// The agent at which commands run.
     pub(crate) agent: Option<Agent>,
-    /// The agent is to run in a container, from which it sees no process of the balancer.
-    pub(crate) is_agent_apart: bool,
+    /// A command that runs the agent, such as [`CONTAINER`](super::CONTAINER).
+    pub(crate) agent_wrapper: &'static [&'static str],
     pub(crate) program: Program,
     /// web-1, web-2 and web-3. The last is another machine: 127.0.0.2.
     pub(crate) backends: [Backend; 3],
@@ -52,7 +52,7 @@ impl Host {
         Some(Self {
             load: None,
             agent: None,
-            is_agent_apart: false,
+            agent_wrapper: &[],
             program: program(&desk, &backends)?,
             backends,
             desk,
@@ -75,17 +75,19 @@ impl Host {
     /// Starts the agent lb-1 alone. `settings` continue its table `[agent]`.
     pub(crate) async fn start_agent(&mut self, settings: &str) {
         self.desk.configure("lb-1", "bind-port = 0", &format!("{settings}\n{}", self.program.table));
-        let apart = || {
-            let arguments = [&CONTAINER[1..], &[PHALANX, "agent", "--config", "lb-1.toml"]].concat();
-            self.desk
-                .agent("lb-1", self.desk.logged("lb-1", &mut self.desk.command_of(CONTAINER[0], &arguments)))
-        };
-        let agent = if self.is_agent_apart {
-            self.desk.serving("lb-1", apart).await
-        } else {
+        let wrapped = || self.desk.agent("lb-1", self.desk.logged("lb-1", &mut self.wrapped("agent")));
+        let agent = if self.agent_wrapper.is_empty() {
             self.desk.start_configured("lb-1").await
+        } else {
+            self.desk.serving("lb-1", wrapped).await
         };
         self.agent = Some(agent);
+    }
+
+    /// A command of phalanx with the agent's configuration, inside the agent's wrapper.
+    pub(crate) fn wrapped(&self, command: &str) -> Command {
+        let words = [self.agent_wrapper, &[PHALANX, command, "--config", "lb-1.toml"]].concat();
+        self.desk.command_of(words[0], &words[1..])
     }
 
     /// Waits until the agent has reached the balancer, and that follows the fleet.

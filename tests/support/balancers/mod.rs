@@ -230,10 +230,13 @@ impl Program {
         reply.unwrap_or_default()
     }
 
+    /// The id of the HAProxy worker that answers, if one does.
+    pub(crate) fn haproxy_worker(&self) -> Option<String> {
+        self.ask_haproxy("show info").lines().find_map(|line| line.strip_prefix("Pid: ")).map(Into::into)
+    }
+
     pub(crate) async fn reload_haproxy(&self) {
-        let pid =
-            || self.ask_haproxy("show info").lines().find(|line| line.starts_with("Pid:")).map(str::to_owned);
-        let old = pid();
+        let old = self.haproxy_worker();
         let mut signalled: Option<Instant> = None;
         until("a new worker answers", || {
             // A master that is still finishing a reload misses the signal.
@@ -241,7 +244,7 @@ impl Program {
                 self.signal("USR2");
                 signalled = Some(Instant::now());
             }
-            pid().is_some_and(|new| Some(new) != old)
+            self.haproxy_worker().is_some_and(|new| Some(new) != old)
         })
         .await;
     }

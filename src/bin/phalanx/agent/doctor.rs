@@ -13,13 +13,15 @@ use crate::client::{self, protocol::default_sockets};
 pub(crate) struct AgentDiagnosis {
     /// The things that keep the agent from starting.
     pub(crate) faults: Vec<String>,
+    /// The set-ups of balancers in which the agent starts, but can prove no drain.
+    pub(crate) balancer_faults: Vec<String>,
     pub(crate) warnings: Vec<String>,
     /// An agent runs with this file.
     pub(crate) is_running: bool,
 }
 
-/// A file without `[agent]` may be another program's, so it only gets warnings. The ports and the socket of an agent that
-/// already runs with this file are no faults.
+/// A file without `[agent]` may be another program's, so only its balancers can have faults. The ports and the socket
+/// of an agent that already runs with this file are no faults.
 pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     let mut found = AgentDiagnosis::default();
     let Some(has_table) = AgentSettings::are_in(config) else { return found };
@@ -36,7 +38,11 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     found.warnings = settings.warnings();
     found.warnings.extend(open_ports(&settings));
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => found.warnings.extend(runtime.block_on(settings.balancers.examine())),
+        Ok(runtime) => {
+            let tried = runtime.block_on(settings.balancers.examine());
+            found.balancer_faults = tried.faults;
+            found.warnings.extend(tried.warnings);
+        }
         Err(error) => found.warnings.push(format!("the balancers cannot be tried: {error}")),
     }
     if !has_table {

@@ -3,7 +3,7 @@
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::{
-    balancers::{Program, has_containers, host::Host},
+    balancers::{CONTAINER, Program, has_containers, host::Host},
     wait::until,
 };
 
@@ -145,14 +145,14 @@ async fn the_old_process_of_a_hot_restart_holds_a_drain_also_if_the_restart_fail
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_agent_that_cannot_see_envoys_sockets_goes_by_its_counters_and_says_so() {
     let Some(mut host) = configured().await.filter(|_| has_containers()) else { return };
-    host.is_agent_apart = true;
+    host.agent_wrapper = &CONTAINER;
     host.start(2).await;
     super::change_the_address_under_a_request(&host).await;
     host.undrain("web-1", 2).await;
     let request = host.open_request(1).await;
     host.waits("web-2", &["1 open"]);
     request.finish().await;
-    assert!(host.run(&["drain", "web-2", "--wait", "120", "--strict"]).contains(BY_COUNTERS));
+    super::containers::is_drained_but_not_proved(&host, 1, "sees no process of Envoy").await;
     host.program.stop().await;
     host.is_unknown("web-1", "Envoy does not answer");
 }

@@ -3,6 +3,7 @@
 //! Each test starts a real balancer with an agent, and drains under traffic; the backends count their requests. Where the
 //! answer must be *open* or *unknown*, the command fails and names the balancer and the cause, until that is removed.
 
+mod containers;
 mod envoy;
 pub(super) mod haproxy;
 mod harmless;

@@ -28,7 +28,7 @@ const SLOW_START: &str = "core.register_init(function() while true do \
     local file = io.open('slow') if not file then break end file:close() io.open('starting', 'w'):close() \
     local begun = os.time() while os.time() == begun do end end end)";
 
-fn without_master(host: &mut Host) {
+pub(super) fn without_master(host: &mut Host) {
     host.program.table = host.program.table.replace("master = 'haproxy-master.sock'", "");
 }
 
@@ -86,7 +86,7 @@ async fn a_worker_that_had_the_order_before_the_reload_holds_no_drain() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_agent_that_sees_no_process_asks_old_workers_once_a_second_and_takes_no_silence_for_a_stop() {
     let Some(mut host) = configured(PLAIN).await.filter(|_| has_containers()) else { return };
-    host.is_agent_apart = true;
+    host.agent_wrapper = &CONTAINER;
     let forwarded = count_forwarded(&mut host);
     start(&mut host).await;
     let request = host.open_request(0).await;
@@ -99,6 +99,30 @@ async fn an_agent_that_sees_no_process_asks_old_workers_once_a_second_and_takes_
 
     host.program.stop().await;
     host.is_unknown("web-2", "HAProxy does not answer");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_new_agent_finds_the_oldest_worker_of_an_haproxy_without_a_master_after_two_reloads() {
+    let Some(mut host) = configured(PLAIN).await else { return };
+    without_master(&mut host);
+    host.program.arguments = "-f haproxy.cfg".into();
+    start(&mut host).await;
+    let request = host.open_request(0).await;
+    let mut workers = Vec::new();
+    for _ in 0..2 {
+        let old = host.program.haproxy_worker().unwrap();
+        let new = host.program.spawn(&["-sf", &old]);
+        let id = Some(new.id().to_string());
+        until("the new worker answers", || host.program.haproxy_worker() == id).await;
+        workers.push(new);
+    }
+    until("the worker in between has exited", || workers[0].has_ended()).await;
+
+    host.agent = None;
+    host.start_agent("").await;
+    host.waits("web-1", &["1 open", "the old worker"]);
+    request.finish().await;
+    host.drain(&["web-1", "--strict"], &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

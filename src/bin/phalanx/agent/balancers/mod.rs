@@ -10,6 +10,7 @@ mod haproxy;
 mod http;
 mod inbox;
 mod ledger;
+mod mounts;
 mod node;
 mod process;
 mod report;
@@ -65,30 +66,28 @@ impl BalancerSettings {
         self.template.iter().try_for_each(Template::check)
     }
 
-    /// Tries what the agent will do with each balancer, and changes nothing. Returns a warning for each thing that fails.
-    pub(super) async fn examine(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+    /// Tries what the agent will do with each balancer, and changes nothing.
+    pub(super) async fn examine(&self) -> Examination {
+        let mut found = Examination::default();
         for settings in &self.haproxy {
-            let found = haproxy::examine(settings).await;
-            warnings.extend(with_name(&settings.name, &found));
+            found.add(&settings.name, &haproxy::examine(settings).await);
         }
         for settings in &self.envoy {
-            let found = envoy::examine(settings).await;
-            warnings.extend(with_name(&settings.name, &found));
+            found.add(&settings.name, &envoy::examine(settings).await);
         }
         for settings in &self.template {
-            let found = settings.examine().await;
-            warnings.extend(with_name(&settings.name, &found));
+            found.add(&settings.name, &settings.examine().await);
         }
         let state_files = self.haproxy.iter().filter_map(|settings| settings.state_file.as_ref());
         let targets = self.template.iter().map(|settings| &settings.target);
         let mut seen = BTreeSet::new();
         for path in state_files.chain(targets) {
             if !seen.insert(path) {
-                warnings.push(format!("{}: two tables write this file; give each its own", path.display()));
+                let shared = format!("{}: two tables write this file; give each its own", path.display());
+                found.warnings.push(shared);
             }
         }
-        warnings
+        found
     }
 
     /// A file that the agent writes for one of the balancers.
@@ -107,9 +106,22 @@ impl BalancerSettings {
     }
 }
 
-/// Puts a balancer's name before each of its warnings.
-fn with_name(name: &str, warnings: &[String]) -> Vec<String> {
-    warnings.iter().map(|warning| format!("{name}: {warning}")).collect()
+/// The result of trying balancers for `phalanx doctor`.
+#[derive(Default)]
+pub(super) struct Examination {
+    /// The reasons why no drain could be proved, each with the remedy.
+    pub(super) faults: Vec<String>,
+    /// The other things that would not work.
+    pub(super) warnings: Vec<String>,
+}
+
+impl Examination {
+    /// Adds the result of one balancer, with its name before each text.
+    fn add(&mut self, name: &str, found: &Self) {
+        let with_name = |text: &String| format!("{name}: {text}");
+        self.faults.extend(found.faults.iter().map(with_name));
+        self.warnings.extend(found.warnings.iter().map(with_name));
+    }
 }
 
 /// The parts of the agent's configuration that concern its balancers.

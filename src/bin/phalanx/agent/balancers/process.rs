@@ -61,6 +61,11 @@ impl HostProcess {
         ids.and_then(|ids| ids.split_whitespace().last()?.parse().ok()).unwrap_or(self.id)
     }
 
+    /// The control group of a process that has ids of its own. Unlike its namespaces, any user can read that.
+    pub(super) fn container(self) -> Option<String> {
+        (self.own_id() != self.id).then(|| fs::read_to_string(self.path("cgroup")).unwrap_or_default())
+    }
+
     pub(super) fn is_alive(self) -> bool {
         Self::of(self.id) == Some(self)
     }

@@ -6,6 +6,8 @@
 //! 2. Nothing is open to any address of the backend. `ledger` assigns each connection to its backends.
 //! 3. No process lives that began before the order and could not be told. Such an *old worker* can always send one more
 //!    request: a retry, or an upload that it has buffered.
+//!
+//! An agent that cannot see the balancer's processes proves neither of the last two.
 
 #[cfg(test)]
 mod tests;
@@ -32,6 +34,8 @@ pub(super) enum Gate {
     Closed,
     /// No request can begin, by evidence that proves less than usual; the text says why.
     Unproven(String),
+    /// The balancer seems to have the order, but the agent cannot see its processes; the text has the remedy.
+    Unseen(String),
     /// Requests can begin; the text says why they can in spite of an order.
     Open(Option<String>),
     /// The balancer refuses the order, or cannot tell; the text is the cause.
@@ -40,7 +44,7 @@ pub(super) enum Gate {
 
 impl Gate {
     pub(super) const fn is_closed(&self) -> bool {
-        matches!(self, Self::Closed | Self::Unproven(_))
+        matches!(self, Self::Closed | Self::Unproven(_) | Self::Unseen(_))
     }
 }
 
@@ -54,6 +58,8 @@ pub(super) struct Census {
     pub(super) open: BTreeSet<UpstreamConnection>,
     /// The reason why the processes or their connections are not known.
     pub(super) fault: Option<String>,
+    /// The reason why the agent can never see them in this set-up, with the remedy.
+    pub(super) unseen: Option<String>,
 }
 
 /// The three facts on one backend.
@@ -71,7 +77,7 @@ pub(super) enum Testimony {
     Drained {
         caveat: Option<String>,
     },
-    /// Only a quiet old worker is left, which the text names.
+    /// Only a strict wait goes on: a quiet old worker is left, or the processes are unseen. The text says which.
     DrainedButFor(String),
     Open {
         why: Option<String>,
@@ -82,14 +88,15 @@ pub(super) enum Testimony {
 }
 
 pub(super) fn decide(facts: DrainFacts) -> Testimony {
-    let caveat = match facts.gate {
+    let if_idle = match facts.gate {
         Gate::Unknown(because) => return Testimony::Unknown { because },
         Gate::Open(why) => return Testimony::Open { why },
-        Gate::Unproven(caveat) => Some(caveat),
-        Gate::Closed => None,
+        Gate::Unseen(remedy) => Testimony::DrainedButFor(remedy),
+        Gate::Unproven(caveat) => Testimony::Drained { caveat: Some(caveat) },
+        Gate::Closed => Testimony::Drained { caveat: None },
     };
     let Some((worker, quiet)) = facts.old_worker else {
-        return if facts.open > 0 { Testimony::Open { why: None } } else { Testimony::Drained { caveat } };
+        return if facts.open > 0 { Testimony::Open { why: None } } else { if_idle };
     };
     let text = untold(worker);
     if facts.open > 0 {
@@ -155,7 +162,7 @@ impl Witness {
     /// Completes the facts that a driver has read from the serving process with those of the last census.
     pub(super) fn complete(&mut self, target: &str, facts: &mut DrainFacts) {
         let Some(now) = self.counted_at else { return };
-        let Census { current, old, fault, .. } = &self.census;
+        let Census { current, old, fault, unseen, .. } = &self.census;
         let workers = self.drains.entry(target.into()).or_default();
         let is_closed = facts.gate.is_closed();
         // A census with a fault may lack a process that has the order.
@@ -172,6 +179,9 @@ impl Witness {
         }
         let latest = workers.quiet_since.iter().max_by_key(|(_, since)| **since);
         facts.old_worker = latest.map(|(id, since)| (*id, now - *since));
+        if let (Some(unseen), Gate::Closed | Gate::Unproven(_)) = (unseen, &facts.gate) {
+            facts.gate = Gate::Unseen(unseen.clone());
+        }
         if let Some(fault) = fault {
             facts.gate = facts.gate.clone().max(Gate::Unknown(fault.clone()));
         }

@@ -26,6 +26,9 @@ pub(super) fn unread(pool: &str) -> String {
 pub(super) const BY_COUNTERS: &str = "only Envoy's own counters were read, which miss a request that waits for its \
     connection or began before a change of its cluster or zone";
 
+pub(super) const UNSEEN: &str = "the agent sees no process of Envoy, whose own counters can miss a request; \
+    run the agent in Envoy's PID namespace";
+
 impl Envoy {
     /// Reports the facts on each backend. `fault` says why the files cannot be written.
     pub(super) fn report(&mut self, fault: Option<&str>) {
@@ -133,7 +136,9 @@ impl Envoy {
             return trouble.cloned().map_or(Gate::Open(None), Gate::Unknown);
         }
         let address = target.and_then(|target| target.address);
-        if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
+        if self.processes.is_none() {
+            Gate::Unseen(UNSEEN.into())
+        } else if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
             Gate::Closed
         } else {
             Gate::Unproven(BY_COUNTERS.into())

@@ -6,14 +6,15 @@ use serde_json::Value;
 
 use super::{
     EnvoySettings, admin, eds,
-    evidence::{BY_COUNTERS, unread},
+    evidence::{BY_COUNTERS, UNSEEN, unread},
     processes::EnvoyProcesses,
 };
-use crate::agent::balancers::file::unwritable;
+use crate::agent::balancers::{Examination, file::unwritable};
 
-/// Returns a warning for each thing that the agent could not do, or that does not hold.
-pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Vec<String> {
+/// Finds each thing that the agent could not do, or that does not hold.
+pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Examination {
     let admin = &settings.admin;
+    let mut faults = Vec::new();
     let mut warnings = Vec::new();
     match admin::cluster_configs(admin).await {
         _ if admin.contains('/') => warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT")),
@@ -21,8 +22,11 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ve
             warnings.push(format!("Envoy does not answer at {admin} ({error}); drains wait until it does"));
         }
         Ok(clusters) => {
+            // An Envoy is recognised by its watch on the agent's directory, which it lacks until it reads a pool.
+            let mut is_read = false;
             for pool in &settings.pools {
                 let readers: Vec<_> = clusters.iter().filter(|cluster| pool_of(cluster) == pool).collect();
+                is_read |= !readers.is_empty();
                 if readers.is_empty() {
                     warnings.push(unread(pool));
                 }
@@ -30,7 +34,9 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ve
             }
             let mut processes = EnvoyProcesses::default();
             processes.search(&settings.endpoints);
-            if processes.census().is_none() {
+            if processes.is_none() && is_read {
+                faults.push(UNSEEN.into());
+            } else if processes.census().is_none() {
                 warnings.push(format!(
                     "its sockets are hidden from this user, so a drain proves less: {BY_COUNTERS}"
                 ));
@@ -43,7 +49,7 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ve
         .ancestors()
         .find(|path| path.parent().is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists()));
     warnings.extend(first_new.and_then(unwritable));
-    warnings
+    Examination { faults, warnings }
 }
 
 fn pool_of(cluster: &Value) -> &Value {

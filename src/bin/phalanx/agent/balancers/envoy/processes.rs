@@ -51,6 +51,11 @@ impl EnvoyProcesses {
         };
     }
 
+    /// Whether the last search has found no process that may be this Envoy.
+    pub(super) const fn is_none(&self) -> bool {
+        matches!(self, Self::Unseen | Self::Gone)
+    }
+
     /// Whether a process that the last search has found still runs.
     pub(super) fn is_any_alive(&self) -> bool {
         let Self::Seen(all) = self else { return false };
@@ -62,6 +67,7 @@ impl EnvoyProcesses {
         let Self::Seen(all) = self else { return None };
         let (newest, older) = all.split_last()?;
         let old = older.iter().map(|process| process.id).collect();
-        Some(Census { current: [newest.id].into(), old, open: connections_of(all).ok()?, fault: None })
+        let open = connections_of(all).ok()?;
+        Some(Census { current: [newest.id].into(), old, open, ..Census::default() })
     }
 }

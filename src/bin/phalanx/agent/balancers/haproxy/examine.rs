@@ -4,19 +4,20 @@ use std::path::Path;
 
 use super::{
     config::{ConfigFiles, Persistence},
-    processes::{HaProxyProcesses, listed_workers},
+    processes::{HaProxyProcesses, UNSEEN, listed_workers},
     report::{Row, RuntimeState},
     settings::HaProxySettings,
     slots::UNRESOLVED,
     socket::runtime_state,
 };
-use crate::agent::balancers::{file::unwritable, sockets::connections_of};
+use crate::agent::balancers::{Examination, file::unwritable, mounts, sockets::connections_of};
 
 const FORGETS: &str = "so a reload or restart forgets drains until the agent has reached it";
 
-/// Returns a warning for each thing that the agent could not do, or that does not hold.
-pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> Vec<String> {
+/// Finds each thing that the agent could not do, or that does not hold.
+pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> Examination {
     let socket = settings.socket.display();
+    let mut faults = Vec::new();
     let mut warnings = Vec::new();
     let report = runtime_state(&settings.socket, &[]).await;
     match &report {
@@ -44,8 +45,9 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         && let Some(id) = report.process
     {
         warnings.extend(report.refusal());
-        let worker = HaProxyProcesses::default().replace(None, id, settings).await;
+        let worker = HaProxyProcesses::default().replace(id, settings).await;
         match worker {
+            None if settings.master.is_none() => faults.push(UNSEEN.into()),
             None => warnings
                 .push("its processes are hidden from the agent, so drains wait while it is stopped".into()),
             Some(worker) if settings.master.is_none() && connections_of(&[worker]).is_err() => warnings.push(
@@ -54,11 +56,16 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
             ),
             Some(_) => {}
         }
+        if let Some((worker, file)) = worker.zip(settings.state_file.as_deref())
+            && mounts::mounted_file(worker, file).is_some()
+        {
+            warnings.push(mounts::remedy(file));
+        }
         let mut config = ConfigFiles::default();
         config.locate(settings.config.as_deref(), worker);
         warnings.extend(unmet(settings, &report, &config));
     }
-    warnings
+    Examination { faults, warnings }
 }
 
 /// The manual's demands on the configuration that it does not meet, each with what is lost.

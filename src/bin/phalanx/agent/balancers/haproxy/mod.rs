@@ -246,7 +246,7 @@ impl HaProxy {
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
         let replaced = self.addresses();
         self.bridge.witness.ledger.set_listed(replaced);
-        let worker = self.processes.replace(self.last.process, process, &self.settings).await;
+        let worker = self.processes.replace(process, &self.settings).await;
         self.is_settled = false;
         self.is_stopped = false;
         self.files.on_new_process();

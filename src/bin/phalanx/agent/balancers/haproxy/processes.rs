@@ -27,6 +27,9 @@ use crate::agent::{
 /// The shortest time between two counts of an old worker through the master.
 const ASKED_APART: Duration = Duration::from_secs(1);
 
+pub(super) const UNSEEN: &str = "the agent sees no process of HAProxy, so it would miss the old workers of a reload; \
+    set `master`, or run the agent in HAProxy's PID namespace";
+
 /// The servers of an old worker that have connections, each with its address and their number.
 type BusyServers = Vec<(ServerId, SocketAddr, u64)>;
 
@@ -38,8 +41,6 @@ pub(super) struct HaProxyProcesses {
     visible: BTreeMap<u32, HostProcess>,
     /// The name of the last visible worker, and the files that it was started with.
     program: Option<(String, Vec<PathBuf>)>,
-    /// The replaced workers that the agent cannot see. Only a master can tell of their exit.
-    hidden: BTreeSet<u32>,
     answers: BTreeMap<u32, WorkerAnswer>,
 }
 
@@ -68,24 +69,19 @@ fn predecessors(process: HostProcess) -> Vec<u32> {
     ids.map_while(|word| word.parse().ok()).collect()
 }
 
+/// Whether a process began before a worker, in its container and with its files. The workers in between may have exited.
+fn is_earlier_run(process: HostProcess, worker: HostProcess) -> bool {
+    let paths = paths_of(worker);
+    process < worker
+        && !paths.is_empty()
+        && paths_of(process) == paths
+        && process.container() == worker.container()
+}
+
 impl HaProxyProcesses {
-    /// Takes note of a new worker, and returns it if it is visible. `old` is the one that has answered last, unless the
-    /// socket has been closed since.
-    pub(super) async fn replace(
-        &mut self,
-        old: Option<u32>,
-        new: u32,
-        settings: &HaProxySettings,
-    ) -> Option<HostProcess> {
+    /// Takes note of a new worker, and returns it if it is visible.
+    pub(super) async fn replace(&mut self, new: u32, settings: &HaProxySettings) -> Option<HostProcess> {
         self.master.clone_from(&settings.master);
-        match old {
-            None => self.hidden.clear(),
-            Some(id) if self.visible.contains_key(&id) => {}
-            Some(id) => {
-                self.hidden.insert(id);
-            }
-        }
-        self.hidden.remove(&new); // during a reload both answer in turn
         // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
         let mut ids = vec![new];
         for socket in self.master.iter().chain([&settings.socket]) {
@@ -109,10 +105,12 @@ impl HaProxyProcesses {
         // Without a master, only their command lines tie the generations together.
         let worker = family.iter().find(|process| process.id == current).copied();
         let replaced = worker.map(predecessors).unwrap_or_default();
+        let lone_worker = worker.filter(|it| !it.parent().is_some_and(|parent| family.contains(&parent)));
         for process in namesakes {
             let is_child = process.parent().is_some_and(|parent| family.contains(&parent));
             let is_successor = worker.is_some() && predecessors(process).contains(&current);
-            if is_child || is_successor || replaced.contains(&process.id) {
+            let is_earlier = lone_worker.is_some_and(|worker| is_earlier_run(process, worker));
+            if is_child || is_successor || is_earlier || replaced.contains(&process.id) {
                 family.insert(process);
             }
         }
@@ -145,18 +143,22 @@ impl HaProxyProcesses {
         // The new worker may have read the state file before it had the order.
         let mut starting = self.visible.values().filter(|it| state.parses_in_master || Some(**it) != master);
         let mut is_reloading = starting.any(|process| predecessors(*process).contains(&current));
+        // Only a master can tell of the old workers that the agent cannot see.
+        let mut hidden = BTreeSet::new();
         if let Some(socket) = &self.master {
             let silent = || format!("its master does not answer at {}, as during a reload", socket.display());
             let [serving, listed] = listed_workers(socket).await.ok_or_else(silent)?;
             is_reloading |= serving.iter().any(|id| *id != current);
-            self.hidden = listed.into_iter().filter(|id| *id != current && !old.contains_key(id)).collect();
+            hidden.extend(listed.into_iter().filter(|id| *id != current && !old.contains_key(id)));
+        } else if !self.visible.contains_key(&current) {
+            census.unseen = Some(UNSEEN.into());
         }
         if is_reloading {
             return Err("a reload is under way".into());
         }
-        census.old = old.keys().chain(&self.hidden).copied().collect();
+        census.old = old.keys().chain(&hidden).copied().collect();
         self.answers.retain(|id, _| census.old.contains(id));
-        if self.hidden.is_empty()
+        if hidden.is_empty()
             && let Ok(open) = connections_of(&old.into_values().collect::<Vec<_>>())
         {
             census.open = open;

@@ -31,9 +31,10 @@ impl Program {
         self.bridge.witness.count(census, self.is_written && self.load.is_loaded(), at);
     }
 
-    /// Fails unless nginx's `accepting` workers are new and `loaded` shows the revision, as far as those apply.
+    /// Fails unless the program reads this very file, nginx's `accepting` workers are new, and `loaded` shows the revision.
     async fn evidence(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
         let Some(offer) = self.load.awaited() else { return Ok(()) };
+        self.finder.check_reading()?;
         let mut is_shown = accepting.is_disjoint(&offer.workers);
         if let Some(url) = &self.settings.loaded {
             let body = url.get().await?;
@@ -108,7 +109,7 @@ impl Program {
         let process = self.settings.process.as_deref().unwrap_or_default();
         if !self.finder.has_run {
             let why = format!(
-                "the agent has seen no process {process:?} that reads {}",
+                "the agent has seen no process {process:?} that reads {}; for containers, see docs/containers.md",
                 self.settings.target.display()
             );
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
@@ -121,8 +122,7 @@ impl Program {
     }
 
     fn gate(&self, name: &str, lag: Option<&String>) -> Gate {
-        let settings = &self.settings;
-        if let Some(lack) = settings.lack_of_evidence() {
+        if let Some(lack) = self.settings.lack_of_evidence() {
             Gate::Unknown(lack)
         } else if self.trials.ignores(name) {
             Gate::Unknown(
@@ -132,11 +132,6 @@ impl Program {
             lag.cloned().map_or(Gate::Open(None), Gate::Unknown)
         } else if self.trials.unaddressed.contains(name) {
             self.gate_without_address()
-        } else if settings.process.is_none() && settings.command.is_none() && settings.loaded.is_none() {
-            Gate::Unproven(
-                "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`"
-                    .into(),
-            )
         } else {
             Gate::Closed
         }
@@ -148,7 +143,7 @@ impl Program {
             "its address is not known, so its connections cannot be counted; list it with its address";
         match (self.finder.is_nginx, self.bridge.witness.has_old_workers(), &self.settings.process) {
             (true, false, _) => Gate::Closed,
-            (false, _, None) => Gate::Unproven(UNCOUNTED.into()),
+            (false, _, None) => Gate::Unseen(UNCOUNTED.into()),
             _ => Gate::Unknown(UNCOUNTED.into()),
         }
     }

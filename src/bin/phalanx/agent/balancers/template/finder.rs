@@ -12,6 +12,7 @@ use std::{
 
 use super::{TemplateSettings, nginx};
 use crate::agent::balancers::{
+    mounts::{self, MountedFile},
     process::HostProcess,
     sockets::{connections_beside, connections_of},
     witness::Census,
@@ -19,6 +20,9 @@ use crate::agent::balancers::{
 
 /// Linux keeps this many bytes of a process's name.
 const NAME_MAX: usize = 15;
+
+const UNNAMED: &str = "the agent sees no process of the program, so it may miss connections; \
+    set `process`, and run the agent in the program's PID namespace";
 
 /// The way to recognise a program's processes.
 #[derive(Default)]
@@ -69,8 +73,11 @@ impl Finder {
         if self.is_missing() {
             return census;
         }
+        census.unseen = self.lack_of_sight();
+        // nginx's master has no connections to backends, and only root may read its sockets.
+        let serving: Vec<_> = self.found.iter().copied().filter(|it| !nginx::is_master(*it)).collect();
         // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
-        let open = match connections_of(&self.found) {
+        let open = match connections_of(&serving) {
             Ok(open) if !self.found.is_empty() => Ok(open),
             _ => connections_beside(&self.found),
         };
@@ -83,14 +90,50 @@ impl Finder {
         census
     }
 
-    fn search(&mut self) {
-        self.found = match &self.name {
+    /// The reason why the processes of the last search say nothing about the file.
+    fn lack_of_sight(&self) -> Option<String> {
+        if self.found.is_empty() {
+            return Some(UNNAMED.into());
+        }
+        // `command` may copy the file into place.
+        (self.pid_file.is_some() && self.has_other_file()).then(|| self.not_included())
+    }
+
+    /// Fails if a reload cannot give the target, as it is now, to the processes of the last search.
+    pub(super) fn check_reading(&self) -> Result<(), String> {
+        let mount = self.found.first().and_then(|main| mounts::mounted_file(*main, &self.target));
+        if mount == Some(MountedFile::Replaced) {
+            return Err(mounts::remedy(&self.target));
+        }
+        if self.pid_file.is_none() && self.has_other_file() { Err(self.not_included()) } else { Ok(()) }
+    }
+
+    /// Whether any process with the program's name has the target mounted by itself.
+    pub(super) fn is_target_mounted(&self) -> bool {
+        self.namesakes().into_iter().any(|process| mounts::mounted_file(process, &self.target).is_some())
+    }
+
+    fn has_other_file(&self) -> bool {
+        let mut masters = self.masters.keys().filter(|it| nginx::is_master(**it));
+        masters.any(|master| nginx::reads(*master, &self.target) == Some(false))
+    }
+
+    fn not_included(&self) -> String {
+        format!("nginx does not include {} itself; include it, and not a copy", self.target.display())
+    }
+
+    fn namesakes(&self) -> Vec<HostProcess> {
+        match &self.name {
             Some(name) => {
                 HostProcess::named(|it| it.as_bytes() == &name.as_bytes()[..name.len().min(NAME_MAX)])
             }
             None if self.is_nginx => HostProcess::named(nginx::is_name),
             None => Vec::new(),
-        };
+        }
+    }
+
+    fn search(&mut self) {
+        self.found = self.namesakes();
         self.found.sort();
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();

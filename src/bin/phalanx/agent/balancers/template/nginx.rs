@@ -19,16 +19,19 @@ pub(super) fn is_name(name: &str) -> bool {
     name == "nginx" || name == "openresty"
 }
 
+pub(super) fn is_master(process: HostProcess) -> bool {
+    process.title().starts_with(MASTER)
+}
+
 /// Whether a process is a worker whose master has ended.
 pub(super) fn is_orphan(process: HostProcess) -> bool {
-    process.title().starts_with(ACCEPTING)
-        && !process.parent().is_some_and(|it| it.title().starts_with(MASTER))
+    process.title().starts_with(ACCEPTING) && !process.parent().is_some_and(is_master)
 }
 
 /// Whether a process is a master whose configuration includes the target or names its path; `None` if one of the two
 /// cannot be read.
 pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
-    if !process.title().starts_with(MASTER) {
+    if !is_master(process) {
         return Some(false);
     }
     let words = process.words();
@@ -47,6 +50,8 @@ pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
     let main = files.iter().find(|file| rooted(file).exists())?;
     let target = std::path::absolute(target).ok()?;
     let own = identity(&target)?;
+    // A container can have a copy at the same path.
+    let is_same_there = identity(&rooted(&target)) == Some(own);
     let mut found = vec![rooted(main)];
     for at in 0..FILES_MAX {
         let Some(file) = found.get(at) else { return Some(false) };
@@ -57,7 +62,7 @@ pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
             .filter(|it| !it.is_empty())
             .map(Path::new)
             .collect();
-        if identity(file) == Some(own) || words.contains(&&*target) {
+        if identity(file) == Some(own) || (is_same_there && words.contains(&&*target)) {
             return Some(true);
         }
         for pair in words.windows(2).filter(|pair| pair[0] == Path::new("include")) {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::{finder::Finder, nginx, source::TemplateSource};
-use crate::agent::balancers::{file::unwritable, http};
+use crate::agent::balancers::{Examination, file::unwritable, http, mounts};
 
 /// The words of the manual's recipes that a drain relies on: the program, the word, and what is lost without it.
 const RELIED_ON: [(&str, &str, &str); 3] = [
@@ -115,8 +115,8 @@ impl TemplateSettings {
         })
     }
 
-    /// Returns a warning for each thing that the agent could not do. Runs no command.
-    pub(in crate::agent) async fn examine(&self) -> Vec<String> {
+    /// Finds each thing that the agent could not do. Runs no command.
+    pub(in crate::agent) async fn examine(&self) -> Examination {
         let mut finder = Finder::new(self);
         let census = finder.take_census();
         let process = self.process.as_deref().unwrap_or_default();
@@ -148,6 +148,12 @@ impl TemplateSettings {
         if let Some(url) = &self.loaded {
             warnings.push(url.get().await.err());
         }
-        warnings.into_iter().flatten().collect()
+        let mut faults = Vec::from_iter(finder.is_target_mounted().then(|| mounts::remedy(&self.target)));
+        if self.command.is_some() || self.loaded.is_some() {
+            faults.extend(census.unseen);
+        } else {
+            warnings.push(census.unseen); // perhaps no balancer reads the file
+        }
+        Examination { faults, warnings: warnings.into_iter().flatten().collect() }
     }
 }

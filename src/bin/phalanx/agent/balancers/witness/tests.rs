@@ -58,6 +58,7 @@ impl Model {
                 .map(|(port, id)| UpstreamConnection { remote: address(*port), id: *id })
                 .collect(),
             fault: self.fault.clone(),
+            unseen: None,
         };
         self.witness.count(census, true, self.now);
         let mut facts = DrainFacts { gate, open: self.witness.ledger.open(target), old_worker: None };
@@ -93,6 +94,13 @@ fn a_backend_is_drained_only_if_all_three_facts_hold() {
     }
     let weak = DrainFacts { gate: gates[1].clone(), ..DrainFacts::default() };
     assert_eq!(decide(weak), Testimony::Drained { caveat: Some("weak".into()) });
+}
+
+#[test]
+fn unseen_processes_prove_no_drain_and_hide_no_connection() {
+    let unseen = |open| DrainFacts { gate: Gate::Unseen("remedy".into()), open, old_worker: None };
+    assert_eq!(decide(unseen(0)), Testimony::DrainedButFor("remedy".into()));
+    assert_eq!(decide(unseen(1)), Testimony::Open { why: None });
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! Finds out from Linux's `/proc` whether a process has one of the agent's files mounted by itself.
+//!
+//! The agent replaces a file by a rename. A mount of the file, unlike one of its directory, goes on showing the old one.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use super::process::HostProcess;
+
+/// The kernel appends this to the source of a mount once that file has been replaced.
+const REPLACED: &str = "//deleted";
+
+/// The state of a file that is mounted by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MountedFile {
+    /// It shows the current file, until the next write.
+    Current,
+    Replaced,
+}
+
+/// A line of a mount table.
+struct Mount<'a> {
+    device: &'a str,
+    /// The mounted file or directory, as a path within its device.
+    source: String,
+    point: PathBuf,
+}
+
+/// `None` if the process has no such mount of the file, or the tables cannot be read.
+pub(super) fn mounted_file(process: HostProcess, file: &Path) -> Option<MountedFile> {
+    let own_table = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let table = fs::read_to_string(process.path("mountinfo")).ok()?;
+    find(&table, &own_table, &file.canonicalize().ok()?)
+}
+
+/// Describes the fault of such a mount, with the remedy.
+pub(super) fn remedy(file: &Path) -> String {
+    format!(
+        "its container mounts the file {} itself, and so misses every change; mount the directory instead",
+        file.display()
+    )
+}
+
+fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
+    let above = own_table.lines().filter_map(parse).filter(|mount| file.starts_with(&mount.point));
+    let home = above.max_by_key(|mount| mount.point.components().count())?;
+    let source = Path::new(&home.source).join(file.strip_prefix(&home.point).ok()?);
+    let mut same_device = table.lines().filter_map(parse).filter(|mount| mount.device == home.device);
+    same_device.find_map(|mount| match mount.source.strip_suffix(REPLACED) {
+        Some(former) => (Path::new(former) == source).then_some(MountedFile::Replaced),
+        None => (Path::new(&mount.source) == source).then_some(MountedFile::Current),
+    })
+}
+
+fn parse(line: &str) -> Option<Mount<'_>> {
+    let mut fields = line.split(' ').skip(2);
+    let device = fields.next()?;
+    let source = unescape(fields.next()?);
+    Some(Mount { device, source, point: unescape(fields.next()?).into() })
+}
+
+/// The kernel writes these four characters of a path in octal.
+fn unescape(field: &str) -> String {
+    field.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_mount_of_the_file_itself_counts_wherever_the_agent_has_its_directory() {
+        let own_table = "1 0 0:9 / / rw\n2 1 8:1 /volumes/my\\040site /conf rw";
+        let mount = |line: &str| find(line, own_table, Path::new("/conf/web.conf"));
+        assert_eq!(mount(r"5 4 8:1 /volumes/my\040site/web.conf /a rw"), Some(MountedFile::Current));
+        assert_eq!(
+            mount(r"5 4 8:1 /volumes/my\040site/web.conf//deleted /a rw"),
+            Some(MountedFile::Replaced)
+        );
+        assert_eq!(mount(r"5 4 8:1 /volumes/my\040site /a rw"), None);
+        assert_eq!(mount(r"5 4 8:2 /volumes/my\040site/web.conf /a rw"), None);
+        assert_eq!(mount("5 4 0:9 /conf/web.conf /a rw"), None);
+    }
+}

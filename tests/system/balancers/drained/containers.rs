@@ -1,0 +1,129 @@
+//! Drains where the balancer or the agent runs in a container, or as another user: the set-ups of docs/containers.md.
+
+use std::{fs, net::TcpStream};
+
+use super::{
+    haproxy::{PLAIN, configured, start},
+    old_workers::without_master,
+};
+use crate::support::{
+    balancers::{
+        CONTAINER, Program, has_containers,
+        host::{Host, REST},
+        http::Load,
+    },
+    wait::until,
+};
+
+/// A container that first runs the script `mount`.
+const WITH_MOUNT: [&str; 7] = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "mount"];
+/// The user of nginx's workers, who may still write the test's files and signal the master.
+const AS_NOBODY: [&str; 6] = [
+    "setpriv",
+    "--reuid=65534",
+    "--regid=65534",
+    "--clear-groups",
+    "--inh-caps=+dac_override,+kill",
+    "--ambient-caps=+dac_override,+kill",
+];
+
+/// Asserts that `doctor`, run where the agent runs, fails with a fault that has this text.
+fn has_fault(host: &Host, text: &str) {
+    let run = host.wrapped("doctor").output().unwrap();
+    let said = String::from_utf8_lossy(&run.stdout);
+    assert_eq!(run.status.code(), Some(1), "{said}");
+    assert!(said.lines().any(|line| line.starts_with("  fault") && line.contains(text)), "{said}");
+}
+
+/// Asserts that a drain ends with a note on what the agent cannot see, that a strict one does not, and that `doctor` knows.
+pub(super) async fn is_drained_but_not_proved(host: &Host, backend: usize, note: &str) {
+    let name = host.backends[backend].name;
+    host.drain(&[name], &[backend]).await;
+    let said = host.run(&["drain", name, "--wait", "45"]);
+    assert!(said.contains(note), "{said}");
+    let strict = host.fails(&["drain", name, "--wait", "2", "--strict"]);
+    assert!(strict.contains("unknown") && strict.contains(note), "{strict}");
+    has_fault(host, note);
+}
+
+/// Starts nginx in a container that mounts `source` at `point`. The agent signals it from the host, as an engine would.
+async fn nginx_with_mount(source: &str, point: &str) -> Option<Host> {
+    let mut host = Host::new(|desk, _| Program::nginx(desk)).await.filter(|_| has_containers())?;
+    for dir in ["outside", "inside"] {
+        fs::create_dir(host.desk.path(dir)).unwrap();
+    }
+    host.write("inside/upstream.conf", "");
+    host.edit("nginx.conf", "upstream.conf", "inside/upstream.conf");
+    host.write("mount", &format!("mount --bind {source} {point} && exec \"$@\""));
+    host.program.wrapper = &WITH_MOUNT;
+    host.program.generated = None;
+    host.program.table = "[[template]]\nname = 'nginx'\nprocess = 'nginx'\nsource = 'upstream.conf.tmpl'\n\
+        target = 'outside/upstream.conf'\ncommand = 'kill -HUP $(cat master)'\n"
+        .into();
+    host.start_agent("").await;
+    for backend in &host.backends[..2] {
+        let address = backend.address.to_string();
+        host.run(&["backends", "add", backend.name, &address, "--pool", "web"]);
+        until("the file has the backend", || host.read("outside/upstream.conf").contains(&address)).await;
+    }
+    host.program.start().await;
+    host.write("master", &host.program.children()[0]);
+    host.load = Some(Load::paced(REST, || host.client()));
+    host.settle().await;
+    Some(host)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_mounts_the_directory_is_proved_to_be_drained() {
+    let Some(host) = nginx_with_mount("outside", "inside").await else { return };
+    assert!(host.doctor().contains("no faults found"), "{}", host.doctor());
+    let request = host.open_request(0).await;
+    host.waits("web-1", &["1 open"]);
+    request.finish().await;
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_mounts_the_file_itself_is_unknown() {
+    let Some(host) = nginx_with_mount("outside/upstream.conf", "inside/upstream.conf").await else { return };
+    has_fault(&host, "mount the directory");
+    host.is_unknown("web-1", "mount the directory");
+    host.uses(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_program_that_the_agent_only_reloads_proves_no_drain() {
+    let Some(mut host) = Host::new(|desk, _| Program::caddy(desk)).await.filter(|_| has_containers()) else {
+        return;
+    };
+    host.program.table = host.program.table.replace("process = 'caddy'", "");
+    host.agent_wrapper = &CONTAINER;
+    host.start(2).await;
+    is_drained_but_not_proved(&host, 0, "set `process`").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_haproxy_of_which_the_agent_has_only_the_socket_proves_no_drain() {
+    let Some(mut host) = configured(PLAIN).await.filter(|_| has_containers()) else { return };
+    without_master(&mut host);
+    host.agent_wrapper = &CONTAINER;
+    start(&mut host).await;
+    host.program.reload_haproxy().await;
+    until("the old worker has exited", || host.program.children().len() == 1).await;
+    is_drained_but_not_proved(&host, 0, "set `master`").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connection() {
+    let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await.filter(|_| has_containers()) else {
+        return;
+    };
+    let kept =
+        host.program.table.lines().filter(|line| !line.starts_with("check") && !line.starts_with("command"));
+    host.program.table = kept.collect::<Vec<_>>().join("\n") + "\ncommand = 'kill -HUP $(cat nginx.pid)'\n";
+    host.agent_wrapper = &AS_NOBODY;
+    std::os::unix::fs::chown(host.desk.dir.path(), Some(65534), None).unwrap();
+    host.start(2).await;
+    let _monitor = TcpStream::connect(host.backends[0].address).unwrap();
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
