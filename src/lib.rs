@@ -239,6 +239,7 @@ pub mod stats {
 pub mod for_command {
     #[cfg(feature = "authority")]
     pub use crate::driver::enrolment::settings_of_issuer;
+    pub use crate::types::built_in::BuiltIn;
     pub use crate::util::{backoff, files, human::duration, shown, utc};
     #[cfg(feature = "agent")]
     pub use crate::{driver::srv::records as dns, lb::fleet::Names};

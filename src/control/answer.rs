@@ -27,7 +27,10 @@ use super::{
     sources,
     watching::ClientWatch,
 };
-use crate::{Cluster, Error, NodeId, NodeInfo, NodeStatus, Options, Spread, StateType, SyncableState};
+use crate::{
+    Cluster, Error, NodeId, NodeInfo, NodeStatus, Options, Spread, StateType, SyncableState,
+    types::built_in::BuiltIn,
+};
 
 /// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
 const AHEAD: usize = 4;
@@ -285,8 +288,11 @@ fn write(
     let mut warning = None;
     let written = match cluster.broadcast_with(state_type, key, value, options) {
         Err(Error::Unreadable { fault, expected, .. }) if *state_type != StateType::DRAIN => {
-            let reader =
-                if state_type.as_str() == "backend" { "the shared list of backends" } else { "its table" };
+            let reader = if state_type.as_str() == BuiltIn::Backend.name() {
+                "the shared list of backends"
+            } else {
+                "its table"
+            };
             warning = Some(format!(
                 "the record is stored, but {reader} cannot read it ({fault}), so balancers treat it as removed; \
                  if it is meant for them, write {expected}"

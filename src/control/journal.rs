@@ -28,10 +28,11 @@ use super::{
 use crate::{
     Cluster, NodeId, Options, StateChange, StateType, Subscription,
     lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules, Order, backends::Author},
+    types::built_in::BuiltIn,
     util::{clock, shown},
 };
 
-const NOTES: &str = "lb-order";
+const NOTES: &str = BuiltIn::OrderAuthor.name();
 const DRAIN_ID_LEN: usize = 32;
 const RESET: &str = "limits reset ";
 const APPLY: &str = "apply: ";

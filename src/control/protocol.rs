@@ -9,6 +9,7 @@ pub use super::{
     answers::*, declared::*, events::*, node_answers::*, roll::messages::*, servers::usage::ServerUsage,
 };
 use crate::lb::Rate;
+use crate::types::built_in::BuiltIn;
 pub use crate::{
     config::located,
     util::human::{duration, is_mistyped_ip},
@@ -20,12 +21,12 @@ pub const REQUEST_LEN_MAX: usize = 1 << 20;
 pub const LIMIT: usize = 1_000;
 
 /// The type of record that edits of the shared list write.
-pub const BACKENDS: &str = "backend";
+pub const BACKENDS: &str = BuiltIn::Backend.name();
 /// The type of record that `drain` and `undrain` write.
-pub const DRAINS: &str = "drain";
+pub const DRAINS: &str = BuiltIn::Drain.name();
 /// The type of record that `forget` needs the grant for.
-pub const FORGETS: &str = "lb-forget";
-pub(super) const LIMIT_RULES: &str = "lb-limit-rule";
+pub const FORGETS: &str = BuiltIn::Forget.name();
+pub(super) const LIMIT_RULES: &str = BuiltIn::LimitRule.name();
 
 /// A control request. Its answer is any number of lines with `"item"`, then one line with `"ok"`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::sources;
 use crate::{
-    Cluster, Error, MemberRole, NodeId, Roles, RolesStatus, StateType,
-    driver::ROLES_TYPE,
+    Cluster, Error, MemberRole, NodeId, Roles, RolesStatus,
+    types::built_in::BuiltIn,
     util::{clock, shown::listed},
 };
 
@@ -59,7 +59,7 @@ pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
 /// The node's account of roles, if a live member enforces them.
 fn where_enforced(cluster: &Cluster) -> Option<RolesStatus> {
     // The account costs a look at each member's certificate, which a cluster without roles is spared.
-    if cluster.states(&StateType::per_node(ROLES_TYPE)).is_empty() {
+    if cluster.states(&BuiltIn::RoleSetting.state_type()).is_empty() {
         return None;
     }
     let status = cluster.roles().ok()?;

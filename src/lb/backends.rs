@@ -29,11 +29,12 @@ use super::{Change, ChangeStream, check, list::SharedList};
 use crate::driver::Core;
 use crate::{
     Cluster, Error, StateType, Subscription,
+    types::built_in::BuiltIn,
     util::{human, shown},
 };
 
 /// The type of the list's records.
-pub(super) const TYPE: &str = "backend";
+pub(super) const TYPE: &str = BuiltIn::Backend.name();
 /// The most pools of one backend.
 const OWN_POOLS_MAX: usize = 16;
 

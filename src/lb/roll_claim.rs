@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Holders, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState,
     lb::Order,
+    types::built_in::BuiltIn,
     util::shown::{bare, listed},
 };
 
-const TYPE: &str = "lb-roll";
 /// The author of a roll's orders is this text and its id. No user's name has a space.
 const AUTHOR: &str = "roll ";
 /// A claim expires, so that a roll whose agent is gone does not keep its pools for ever.
@@ -65,7 +65,7 @@ pub(crate) enum Contest {
 
 impl RollClaim {
     pub(crate) fn state_type() -> StateType {
-        StateType::per_node(TYPE)
+        BuiltIn::RollClaim.state_type()
     }
 
     /// The claims among these records whose node has neither left nor restarted.

@@ -2,21 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::wire::{Covers, Signed};
-use crate::{Grants, Roles};
-
-/// The shared type of the orders to forget a member.
-pub(crate) const FORGET_TYPE: &str = "lb-forget";
-/// The per-node type in which each node reports its setting.
-pub(crate) const SETTING_TYPE: &str = "lb-roles";
-
-const ORDERS: [&str; 3] = ["backend", "drain", "lb-limit-rule"];
-/// Lets a removed backend leave a pool that is at its floor.
-const WAIVER: &str = "lb-below-floor";
-/// Names the author of an order for the log.
-pub(crate) const AUTHOR_TYPE: &str = "lb-order";
-/// Any member may write these types, but only in its own name.
-const REPORTS: [&str; 4] = ["health", "circuit-breaker", "lb-drain-progress", SETTING_TYPE];
+use crate::{
+    Grants, Roles,
+    types::built_in::{BuiltIn, Writer},
+    wire::{Covers, Signed},
+};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoleRules {
@@ -36,13 +26,13 @@ impl RoleRules {
 
     /// The names of the types whose records are orders once roles are on.
     pub(crate) fn guarded(&self) -> impl Iterator<Item = &str> {
-        let built_in = ORDERS.into_iter().chain([WAIVER, AUTHOR_TYPE, FORGET_TYPE]);
-        built_in.chain(self.further.iter().map(String::as_str))
+        let built_in = BuiltIn::ALL.iter().filter(|of| of.is_guarded());
+        built_in.map(|of| of.name()).chain(self.further.iter().map(String::as_str))
     }
 
     #[inline]
     pub(crate) fn guards(&self, name: &str) -> bool {
-        self.is_on() && self.guarded().any(|guarded| guarded == name)
+        self.is_on() && (BuiltIn::named(name).is_some_and(BuiltIn::is_guarded) || self.further.contains(name))
     }
 
     /// Whether only signed records tell this node anything about a type: a peer's coverage of its dots does not count.
@@ -53,7 +43,7 @@ impl RoleRules {
 
     #[inline]
     pub(crate) fn signs(&self, name: &str) -> bool {
-        self.is_on() && (REPORTS.contains(&name) || self.guards(name))
+        self.is_on() && (BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name))
     }
 
     /// Whether coverage counts. A false one would hide orders, and would later make them look deleted.
@@ -68,17 +58,18 @@ impl RoleRules {
             Signed::Types(names) if self.is_on() => names,
             signed => return signed,
         };
-        names.extend(self.guarded().chain(REPORTS).map(String::from));
+        names.extend(BuiltIn::ALL.iter().filter(|of| of.is_signed()).map(|of| of.name().into()));
+        names.extend(self.further.iter().cloned());
         Signed::Types(names)
     }
 }
 
 /// Whether grants allow records of a guarded type. The records that accompany an order need only that order's grant.
 pub(crate) fn permits(grants: &Grants, name: &str) -> bool {
-    match name {
-        WAIVER => grants.may_write("backend"),
-        AUTHOR_TYPE => ORDERS.iter().any(|order| grants.may_write(order)),
-        FORGET_TYPE => grants.is_operator(),
-        _ => grants.may_write(name),
+    match BuiltIn::named(name).map(BuiltIn::writer) {
+        Some(Writer::GrantedFor(orders)) => orders.iter().any(|order| grants.may_write(order.name())),
+        Some(Writer::Operator) => grants.is_operator(),
+        // A type that any member may write is guarded only by `guard-types`.
+        Some(Writer::Granted | Writer::Member) | None => grants.may_write(name),
     }
 }

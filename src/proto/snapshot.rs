@@ -251,7 +251,6 @@ mod tests {
         Options, Roles, Value,
         proto::{
             Signed,
-            role_rules::SETTING_TYPE,
             testing::support::{at, core, core_with, drain},
         },
     };
@@ -324,7 +323,7 @@ mod tests {
             config.roles.further.insert("routes".into());
         });
         let published = |core: &Protocol| {
-            let setting = &core.states(&StateType::per_node(SETTING_TYPE))[0];
+            let setting = &core.states(&StateType::per_node("lb-roles"))[0];
             setting.value.decode::<serde_json::Value>().unwrap()["orphans"].take()
         };
         after.handle_timeout(at(1));

@@ -1,5 +1,6 @@
 //! The data that the API and all modules share: nodes, records, events, providers and errors.
 
+pub(crate) mod built_in;
 pub(crate) mod error;
 pub(crate) mod event;
 pub(crate) mod grants;

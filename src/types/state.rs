@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::built_in::BuiltIn;
 use crate::{Error, NodeId, wire::limits};
 
 /// A named kind of state, either shared or per-node.
@@ -43,19 +44,20 @@ enum Name {
 
 impl StateType {
     /// Backend health, as each node observes it. Per-node; a dead node's observations stop counting.
-    pub const HEALTH: Self = Self { name: Name::Static("health"), per_node: true };
+    pub const HEALTH: Self = BuiltIn::Health.state_type();
     /// Circuit breakers. Per-node; a dead node's breakers stop counting.
-    pub const CIRCUIT_BREAKER: Self = Self { name: Name::Static("circuit-breaker"), per_node: true };
+    pub const CIRCUIT_BREAKER: Self = BuiltIn::CircuitBreaker.state_type();
     /// Orders to drain a backend. Shared: an order outlives the node through which it was given.
-    pub const DRAIN: Self = Self { name: Name::Static("drain"), per_node: false };
+    pub const DRAIN: Self = BuiltIn::Drain.state_type();
     /// Tracked connections. Per-node; a dead node's connections are kept, to be passed on.
-    pub const CONNTRACK: Self = Self { name: Name::Static("conntrack"), per_node: true };
+    pub const CONNTRACK: Self = BuiltIn::Conntrack.state_type();
 
     /// Each node's progress with a drain. Per-node; a dead node's progress stops counting.
-    pub const DRAIN_PROGRESS: Self = Self { name: Name::Static("lb-drain-progress"), per_node: true };
+    pub const DRAIN_PROGRESS: Self = BuiltIn::DrainProgress.state_type();
     /// Each node's share of cluster-wide counters. Per-node; a dead node's share stops counting.
-    pub const COUNTER: Self = Self { name: Name::Static("lb-counter"), per_node: true };
+    pub const COUNTER: Self = BuiltIn::Counter.state_type();
 
+    /// The types whose name alone gives their kind. Programs of earlier releases may use the others with either kind.
     pub(crate) const BUILT_IN: [Self; 6] = [
         Self::HEALTH,
         Self::CIRCUIT_BREAKER,
@@ -103,9 +105,7 @@ impl StateType {
     /// Whether phalanx itself uses the name, or may come to use it.
     pub(crate) fn is_reserved(&self) -> bool {
         let name = self.as_str();
-        Self::BUILT_IN.contains(self)
-            || name.starts_with("lb-")
-            || matches!(name, "backend" | "haproxy-stick-table")
+        BuiltIn::named(name).is_some() || name.starts_with("lb-")
     }
 
     /// The error for a call that means this type, but names the other kind.
@@ -121,6 +121,14 @@ impl StateType {
     /// Whether a dead node's registers are ignored.
     pub(crate) fn stops_counting_at_death(&self) -> bool {
         [Self::HEALTH, Self::CIRCUIT_BREAKER, Self::DRAIN_PROGRESS, Self::COUNTER].contains(self)
+    }
+}
+
+impl BuiltIn {
+    /// The type, with its kind.
+    #[must_use]
+    pub const fn state_type(self) -> StateType {
+        StateType { name: Name::Static(self.name()), per_node: self.is_per_node() }
     }
 }
 

@@ -5,6 +5,8 @@ use super::{Source, line_of, none, sources};
 /// The one place that replaces files, and the one that runs a shell.
 const FILES: &str = "src/util/files.rs";
 const SHELL: &str = "src/bin/phalanx/shell.rs";
+/// The table of the built-in types of records.
+const TYPES: &str = "src/types/built_in.rs";
 const REPLACING: [&str; 5] = ["fs::rename", " rename,", "renameat", "hard_link", ".persist("];
 const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
 
@@ -13,6 +15,26 @@ fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
     let is_product =
         |source: &&Source| !["src/dev/", "/testing/"].iter().any(|tools| source.path.contains(tools));
     none(&sources().iter().filter(is_product).flat_map(faults).collect::<Vec<_>>());
+}
+
+/// Our types' names begin with `lb-`. One that is spelt outside the table has not said who may write it.
+#[test]
+fn only_their_table_names_our_types_of_records() {
+    assert!(names_a_type(r#"StateType::shared("lb-new-type")"#) && !names_a_type(r#"("lb-1", "lb-")"#));
+    let mut found = Vec::new();
+    for source in sources().iter().filter(|it| it.path != TYPES && !it.path.starts_with("src/dev/")) {
+        for ((number, raw), code) in (1..).zip(source.raw.lines()).zip(source.product.lines()) {
+            if !code.trim().is_empty() && names_a_type(raw) {
+                found.push(format!("{}:{number}: take the type from {TYPES}", source.path));
+            }
+        }
+    }
+    none(&found);
+}
+
+fn names_a_type(line: &str) -> bool {
+    let is_word = |rest: &str| !rest.is_empty() && rest.chars().all(|c| c.is_ascii_lowercase() || c == '-');
+    line.split('"').skip(1).step_by(2).any(|text| text.strip_prefix("lb-").is_some_and(is_word))
 }
 
 fn faults(source: &Source) -> Vec<String> {

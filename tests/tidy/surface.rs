@@ -6,8 +6,14 @@ use std::collections::BTreeSet;
 use super::{Source, none, sources};
 
 /// Paths that are hidden from the library's documentation.
-const HIDDEN: [&str; 5] =
-    ["src/bin/", "src/dev/bench", "src/dev/fuzzing/", "src/dev/sim/", "src/control/protocol.rs"];
+const HIDDEN: [&str; 6] = [
+    "src/bin/",
+    "src/dev/bench",
+    "src/dev/fuzzing/",
+    "src/dev/sim/",
+    "src/control/protocol.rs",
+    "src/types/built_in.rs",
+];
 
 #[test]
 fn frozen_types_keep_their_fields_and_all_others_can_grow() {

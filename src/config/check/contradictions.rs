@@ -3,6 +3,7 @@
 use crate::{
     Roles, StateType,
     config::{Config, Profile, Sign, faults::FaultList},
+    types::built_in::BuiltIn,
     util::shown,
     wire::limits,
 };
@@ -87,7 +88,7 @@ impl Config {
                 format!("use at most {most}"),
             );
         }
-        for name in self.guard_types.iter().filter(|name| *name != "lb-limit-rule") {
+        for name in self.guard_types.iter().filter(|name| *name != BuiltIn::LimitRule.name()) {
             if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
                 faults.add(
                     "guard-types",

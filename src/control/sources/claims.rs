@@ -13,16 +13,16 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    Cluster, NodeId, Options, Roles, RolesStatus, StateType,
+    Cluster, NodeId, Options, Roles, RolesStatus,
     control::{
         Service,
         answers::{SourceList, SourceRow, SourceState},
         protocol::{BACKENDS, DRAINS},
     },
+    types::built_in::BuiltIn,
     util::clock,
 };
 
-const TYPE: &str = "lb-source";
 /// A record expires, so that a node that has restarted without the source loses its claim.
 const LASTS: Duration = Duration::from_secs(30);
 const RENEW_AFTER: Duration = Duration::from_secs(10);
@@ -67,7 +67,8 @@ impl SourceSeat {
         let record = SourceRecord { state, why, found: answer.ok() };
         if self.shared.as_ref().is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER) {
             let options = Options { ttl: Some(LASTS), urgent: true };
-            let written = cluster.broadcast_with(StateType::per_node(TYPE), &self.name, &record, options);
+            let written =
+                cluster.broadcast_with(BuiltIn::SourceClaim.state_type(), &self.name, &record, options);
             self.shared = written.is_ok().then_some((record, now));
         }
         if self.shared.is_none() {
@@ -115,7 +116,7 @@ impl SourceSeat {
 /// The records of the live nodes, for one source or for all.
 fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
     let mut rows = Vec::new();
-    cluster.for_each(&StateType::per_node(TYPE), |record| {
+    cluster.for_each(&BuiltIn::SourceClaim.state_type(), |record| {
         if only.is_none_or(|only| only == record.key)
             && (cluster.is_alive(&record.source_node) || cluster.is_suspected(&record.source_node))
             && let Ok(SourceRecord { state, why, found }) = record.value.decode()

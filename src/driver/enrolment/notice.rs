@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    IssuerInfo, NodeId, NodeStatus, Options, StateType, Value,
+    IssuerInfo, NodeId, NodeStatus, Options, Value,
     driver::{Driver, running::Running},
     identity::Trust,
     proto::time::wall_ms,
+    types::built_in::BuiltIn,
     util::{clock, sync::lock},
 };
 
-pub(crate) const TYPE: &str = "lb-issuer";
 const KEY: &str = "notice";
 const EVERY: Duration = Duration::from_secs(1);
 /// The record expires, so that a departed issuer leaves nothing behind. A running one writes it again.
@@ -36,8 +36,10 @@ const REMINDER: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct IssuerNotice {
-    /// The warning of the issuer's end.
+    /// The warning of the issuer's end. Only earlier releases show the text, which any member could have written.
     pub(crate) ending: Option<String>,
+    /// The time of that end, in milliseconds since 1970. Earlier releases omit it.
+    pub(crate) ends_at_ms: Option<u64>,
     /// Hosts that have enrolled, and have not joined.
     pub(crate) absent: Vec<NodeId>,
 }
@@ -95,7 +97,9 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         let now = clock::wall_now();
         let credentials = Arc::clone(&run.crypto.in_force.get());
         let absent = awaited.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
-        let notice = IssuerNotice { ending: issuer.warning(now), absent };
+        let ending = issuer.warning(now);
+        let ends_at_ms = ending.as_ref().map(|_| wall_ms(issuer.not_after));
+        let notice = IssuerNotice { ending, ends_at_ms, absent };
         if let Some(reason) = &notice.ending
             && now >= next_reminder
         {
@@ -130,7 +134,7 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
 
 /// Writes or removes the record, unless it is up to date. A failure is repeated with the next call.
 fn publish(driver: &Driver, notice: &IssuerNotice) {
-    let of = StateType::per_node(TYPE);
+    let of = BuiltIn::IssuerNotice.state_type();
     let record = driver.read(|protocol| protocol.get(&of, KEY)).flatten();
     let stored: IssuerNotice = record.and_then(|record| record.value.decode().ok()).unwrap_or_default();
     if stored == *notice {

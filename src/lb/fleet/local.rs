@@ -9,9 +9,9 @@ use super::{Fleet, Inner};
 use crate::driver::Core;
 use crate::lb::drain::PROGRAM;
 use crate::lb::network;
-use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken, WAIVER};
+use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken};
 use crate::lb::{Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember};
-use crate::{Error, Options, StateType, Value};
+use crate::{Error, Options, Value, types::built_in::BuiltIn};
 
 /// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that fails its checks.
 const WAIVER_LASTS: Duration = Duration::from_secs(600);
@@ -165,8 +165,9 @@ impl Fleet {
         let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
         let value = Value::encode(&true)?;
         let options = Options { ttl: Some(WAIVER_LASTS), urgent: true };
-        let write =
-            |core: &mut Core, now| core.broadcast(&StateType::shared(WAIVER), name, value, options, now);
+        let write = |core: &mut Core, now| {
+            core.broadcast(&BuiltIn::FloorWaiver.state_type(), name, value, options, now)
+        };
         driver.command(write).ok_or(Error::NotRunning)??;
         self.0.steering.act(|steering, now, changes| steering.waive(name, true, now, changes));
         Ok(())

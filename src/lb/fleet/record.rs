@@ -15,9 +15,8 @@ use super::{Fleet, gate::Exclusion};
 use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, SeatState, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
-use crate::{Cluster, NodeInfo, Options, StateType, SyncableState, Value, util::clock};
+use crate::{Cluster, NodeInfo, Options, SyncableState, Value, types::built_in::BuiltIn, util::clock};
 
-pub(super) const TYPE: &str = "lb-balancers";
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_MIN: Duration = Duration::from_secs(5);
 const REFRESH_MAX: Duration = Duration::from_secs(3_600);
@@ -108,7 +107,7 @@ impl BalancerRecord {
 impl Fleet {
     /// Writes this node's record, unless it is up to date. A failed write is repeated with the next call.
     pub(crate) fn share_record(&self, cluster: &Cluster) {
-        let of = StateType::per_node(TYPE);
+        let of = BuiltIn::Balancers.state_type();
         let mut own = self.record(cluster);
         let stored = cluster.get(&of, KEY);
         if !has_tables(&cluster.local_node().tags) && own.balancers.is_empty() && own.save_fault.is_none() {

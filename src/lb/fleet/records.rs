@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::Fleet;
-use super::record::{BalancerRecord, TYPE};
+use super::record::BalancerRecord;
 use crate::lb::external::{BalancerCondition, Unused};
 use crate::lb::{BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables};
-use crate::{Cluster, NodeId, NodeInfo, NodeStatus, StateType};
+use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn};
 
 /// A member that has a record, or may have a balancer.
 pub(crate) struct MemberRecord {
@@ -45,7 +45,7 @@ pub(crate) struct BalancerRecords(pub(crate) BTreeMap<NodeId, MemberRecord>);
 impl BalancerRecords {
     pub(crate) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
         let mut records = BTreeMap::new();
-        for record in cluster.states(&StateType::per_node(TYPE)) {
+        for record in cluster.states(&BuiltIn::Balancers.state_type()) {
             if let Ok(decoded) = record.value.decode::<BalancerRecord>() {
                 records.insert(record.source_node, decoded);
             }

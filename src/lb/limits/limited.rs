@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::rate::Allowance;
 use crate::driver::Driver;
 use crate::lb::registers::decode;
-use crate::{Cluster, NodeId, Options, StateType, Value};
+use crate::{Cluster, NodeId, Options, Value, types::built_in::BuiltIn};
 
-const TYPE: &str = "lb-limited";
 const KEY: &str = "keys";
 const PER_NODE_MAX: usize = 32;
 const LISTED_MAX: usize = 100;
@@ -49,13 +48,13 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
     let options = Options { ttl: Some(2 * INTERVAL), urgent: false };
     if let Ok(value) = Value::encode(&Report { keys: keys.collect() }) {
         // If the core refuses the record, the next one makes up for it.
-        driver.command(|core, now| core.broadcast(&StateType::per_node(TYPE), KEY, value, options, now));
+        driver.command(|core, now| core.broadcast(&BuiltIn::Limited.state_type(), KEY, value, options, now));
     }
 }
 
 pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
     let mut all = BTreeMap::<_, (u64, Vec<_>)>::new();
-    cluster.for_each(&StateType::per_node(TYPE), |record| {
+    cluster.for_each(&BuiltIn::Limited.state_type(), |record| {
         if record.key != KEY {
             return;
         }

@@ -12,14 +12,16 @@ use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
 use crate::driver::{Core, Driver};
 use crate::lb::live_nodes::{Moment, has_tables};
 use crate::lb::registers::decode;
-use crate::{Error, NodeId, NodeStatus, Options, StateType, Value, types::error::OneLine};
+use crate::{
+    Error, NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn, types::error::OneLine,
+};
 
 const KEY: &str = "seat";
 /// The time after which an unchanged seat is written again. It expires only after its node would have been forgotten.
 const REFRESH: Duration = Duration::from_secs(3_600);
 
-pub(super) fn seat_type() -> StateType {
-    StateType::per_node("lb-limit-seat")
+pub(super) const fn seat_type() -> StateType {
+    BuiltIn::LimitSeat.state_type()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -38,10 +38,7 @@ use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
 use super::{HealthStatus, IpNetwork, registers::TableWrite};
 use crate::map::views::Views;
-use crate::{StateChange, StateType};
-
-/// The type of the records that let a removal cross the floor. A tombstone has no room for that flag.
-pub(super) const WAIVER: &str = "lb-below-floor";
+use crate::{StateChange, StateType, types::built_in::BuiltIn};
 
 /// The backends in a balancer's own configuration, by pool and name.
 pub(crate) type Pools = BTreeMap<String, BTreeMap<String, PoolMember>>;
@@ -446,7 +443,7 @@ impl TableLogic for Steering {
     type View = Steered;
 
     fn types(&self) -> Vec<StateType> {
-        vec![StateType::shared(WAIVER)]
+        vec![BuiltIn::FloorWaiver.state_type()]
     }
 
     fn views(&self) -> Arc<Views<Steered>> {

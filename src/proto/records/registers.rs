@@ -263,8 +263,8 @@ impl Protocol {
 
 /// The registers of a member that readers see, by type and key.
 fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, String), SyncableState> {
-    let types =
-        StateType::BUILT_IN.iter().filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
+    let built_in = StateType::BUILT_IN;
+    let types = built_in.iter().filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
     types
         .flat_map(|of| core.store.of_source(of, id))
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))

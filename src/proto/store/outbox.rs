@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::StateType;
 use crate::proto::store::ranges::Ranges;
+use crate::types::built_in::{BuiltIn, Priority};
 
 /// A send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,13 +21,13 @@ pub(crate) enum SendLane {
 
 impl SendLane {
     pub(crate) fn of(state_type: &StateType, urgent: bool) -> Self {
-        let is = |of: &[StateType]| of.contains(state_type);
-        if urgent || is(&[StateType::CIRCUIT_BREAKER, StateType::DRAIN, StateType::DRAIN_PROGRESS]) {
-            Self::Urgent
-        } else if is(&[StateType::CONNTRACK]) {
-            Self::Bulk
-        } else {
-            Self::State
+        if urgent {
+            return Self::Urgent;
+        }
+        match BuiltIn::named(state_type.as_str()).map(BuiltIn::priority) {
+            Some(Priority::Urgent) => Self::Urgent,
+            Some(Priority::Bulk) => Self::Bulk,
+            Some(Priority::Ordinary) | None => Self::State,
         }
     }
 }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::BuiltIn;
 use phalanx::lb::BackendState;
 use serde::Serialize;
 use serde_json::Value;
@@ -42,21 +43,9 @@ const PARTS: usize = 4;
 const PART_ROWS: usize = 8;
 /// Rows needed to start another section.
 const ROWS_MIN: usize = 4;
-/// Types of records that the table of backends shows, or that are internal.
-const OF_BACKENDS: [&str; 12] = [
-    "backend",
-    "health",
-    "circuit-breaker",
-    "drain",
-    "lb-drain-progress",
-    "lb-balancers",
-    "lb-order",
-    "lb-slots",
-    "lb-source",
-    "lb-roll",
-    "lb-roles",
-    "lb-forget",
-];
+/// Types of records that the table of backends shows.
+const OF_BACKENDS: [BuiltIn; 4] =
+    [BuiltIn::Backend, BuiltIn::Health, BuiltIn::CircuitBreaker, BuiltIn::Drain];
 const KEYS: &str = "Tab: next section   /: filter   q: quit";
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {
@@ -377,9 +366,10 @@ impl Picture {
     }
 
     fn state(&self, room: usize) -> Vec<String> {
-        // Skip the types that the backend table covers, unless it is empty.
+        // Skip internal types and those that the backend table covers, unless it is empty.
+        let is_skipped = |of: BuiltIn| of.is_internal() || OF_BACKENDS.contains(&of);
         let is_shown = |of: &&TypeRecords| {
-            self.backends.is_empty() || !OF_BACKENDS.contains(&of.row.state_type.as_str())
+            self.backends.is_empty() || !BuiltIn::named(of.row.state_type.as_str()).is_some_and(is_skipped)
         };
         let shown: Vec<_> = self.state.iter().filter(is_shown).collect();
         if shown.is_empty() {

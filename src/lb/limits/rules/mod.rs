@@ -20,10 +20,10 @@ use crate::lb::table::{AttachedTable, TableLogic};
 use crate::lb::{Change, ChangeStream};
 use crate::util::shown;
 use crate::util::sync::{read, write};
-use crate::{Cluster, Error, Subscription, SyncableState};
+use crate::{Cluster, Error, Subscription, SyncableState, types::built_in::BuiltIn};
 
 /// The type of the rules' records.
-pub(crate) const TYPE: &str = "lb-limit-rule";
+pub(crate) const TYPE: &str = BuiltIn::LimitRule.name();
 /// The longest name or pattern, in bytes.
 const TEXT_LEN_MAX: usize = 256;
 /// Stands for no limit. It is a rate, so that nodes that know no unlimited rules let it outrank wider rules too.

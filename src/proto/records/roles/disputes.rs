@@ -12,12 +12,11 @@ use bytes::Bytes;
 use super::rights::{self, RightsCache};
 use super::{LISTED_MAX, orders::hold_to_signed_end, review_soon, reviewed, size_of_order};
 use crate::proto::records::signatures::{RecordFault, read_proof};
-use crate::proto::role_rules::AUTHOR_TYPE;
 use crate::proto::{
     Context, CoreCrypto, Members, Now, Protocol, Store, Time, store::Precedence, time::millis,
 };
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
-use crate::{Error, NodeId, NodeStatus, ReviewedOrder, StateType};
+use crate::{Error, NodeId, NodeStatus, ReviewedOrder, StateType, types::built_in::BuiltIn};
 
 /// The bytes of refused orders kept of one peer, some 5,000 orders. The rest has its turn once those are settled.
 const OFFER_LEN_MAX: usize = 1 << 20;
@@ -49,7 +48,7 @@ impl RefusedOrders {
             batch.records.iter().filter(|record| !of.is_per_node() && refused.contains(&record.seq));
         for record in records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins) {
             let is_read = !record.deleted || store.is_live(&of, &record.key, &batch.source);
-            self.is_visible |= is_read && of.as_str() != AUTHOR_TYPE; // only the log reads that
+            self.is_visible |= is_read && of.as_str() != BuiltIn::OrderAuthor.name(); // only the log reads that
             if self.len < OFFER_LEN_MAX {
                 self.len += size_of_order(record);
                 // Copied, or each would pin its frame.
@@ -275,7 +274,7 @@ impl Protocol {
     pub(crate) fn adopt_from(&mut self, peer: &NodeId, now: Now) -> Result<usize, Error> {
         self.enter(now);
         if !self.cx.config.roles.guarded().any(|name| self.guard.has_grant(name, now)) {
-            self.check_grant(&StateType::shared("backend"), now)?;
+            self.check_grant(&BuiltIn::Backend.state_type(), now)?;
         }
         let Some(ballot) = self.guard.disputes.ballots.get(peer) else {
             self.sync_early(peer);

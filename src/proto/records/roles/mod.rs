@@ -18,11 +18,13 @@ use std::{collections::BTreeSet, time::Duration};
 use self::{disputes::Disputes, orphans::Orphans, rights::RightsCache, status::PublishedSetting};
 use super::writer_chains::WriterChains;
 use crate::proto::membership::table::stored_claim::chain_hash;
-use crate::proto::role_rules::{FORGET_TYPE, permits};
+use crate::proto::role_rules::permits;
 use crate::proto::{Context, CoreCrypto, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
-use crate::{Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value};
+use crate::{
+    Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value, types::built_in::BuiltIn,
+};
 
 /// The orders listed for review. The log has those that no longer fit.
 const LISTED_MAX: usize = 1_024;
@@ -84,7 +86,7 @@ impl Protocol {
 
     /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes obey a record instead.
     pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
-        let of = StateType::shared(FORGET_TYPE);
+        let of = BuiltIn::Forget.state_type();
         self.check_grant(&of, now)?;
         let life = self.cx.members.get(node).map(|member| (member.body.epoch, member.body.incarnation));
         self.forget(node, now)?;
@@ -145,7 +147,7 @@ fn orders_to_forget(store: &Store) -> Vec<Forget> {
         let (epoch, incarnation) = record.value.decode().ok()?;
         Some(Forget { node_id: NodeId::new(record.key).ok()?, epoch, incarnation })
     };
-    store.live(&StateType::shared(FORGET_TYPE)).filter_map(read).collect()
+    store.live(&BuiltIn::Forget.state_type()).filter_map(read).collect()
 }
 
 /// The approximate size of an order with its signature and its batch.

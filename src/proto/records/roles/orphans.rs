@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use super::disputes::{DisputeVerdict, overruling, voters};
 use super::{LISTED_MAX, OrderGuard, review_soon, reviewed, rights, size_of_order};
+use crate::proto::output::OrderNews;
 use crate::proto::{Io, Now, Output, Protocol, Ranges, Store, Time, Vector, store::PAGE, store::Precedence};
-use crate::proto::{output::OrderNews, role_rules::AUTHOR_TYPE};
 use crate::wire::{Dots, RecordBatch, limits};
-use crate::{NodeId, ReviewedOrder, StateType, SyncableState};
+use crate::{NodeId, ReviewedOrder, StateType, SyncableState, types::built_in::BuiltIn};
 
 /// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
 const ADOPTED_AT_ONCE: usize = 48 * 1024;
@@ -194,7 +194,7 @@ impl Protocol {
             self.cx.io.counters.orders_adopted += 1;
             // Thousands of old deletions and notes of authors would push the orders in force off the list.
             let is_old = record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
-            if !is_old && of.as_str() != AUTHOR_TYPE {
+            if !is_old && of.as_str() != BuiltIn::OrderAuthor.name() {
                 self.guard.orphans.note_adopted(&mut self.cx.io, reviewed(batch, record, holders.clone()));
             }
         }

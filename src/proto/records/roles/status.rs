@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::OrderGuard;
-use crate::proto::role_rules::SETTING_TYPE;
 use crate::proto::{Context, Member, Now, Protocol, ProtocolConfig, Store, Time, store::signer_of};
 use crate::wire::RecordBatch;
-use crate::{MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value};
+use crate::{
+    MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value, types::built_in::BuiltIn,
+};
 
 const KEY: &str = "setting";
 /// The record lasts as long as a dead node is remembered, within these bounds. It is renewed after a third of that.
@@ -47,13 +48,13 @@ impl OrderGuard {
         }
         self.setting.0 = Some((orphans, cx.now.time));
         let value = Value::encode(&self.own_setting(&cx.config)).ok()?;
-        Some((StateType::per_node(SETTING_TYPE), KEY, value, Options { ttl: Some(lasts), urgent: false }))
+        Some((BuiltIn::RoleSetting.state_type(), KEY, value, Options { ttl: Some(lasts), urgent: false }))
     }
 }
 
 /// The setting that a member has published since its last start.
 fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
-    let mut records = store.of_source(&StateType::per_node(SETTING_TYPE), &member.body.node_id).into_iter();
+    let mut records = store.of_source(&BuiltIn::RoleSetting.state_type(), &member.body.node_id).into_iter();
     records.find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?.0.value.decode().ok()
 }
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use phalanx::for_command::files::beside;
-use phalanx::{Cluster, StateType};
+use phalanx::{Cluster, for_command::BuiltIn};
 use tokio::time::Instant;
 
 use crate::agent::clock;
@@ -36,7 +36,7 @@ impl Continuity {
     /// Updates the markers, and returns whether the state of the synced `cluster` may be applied.
     /// Once true, always true.
     pub(super) fn admit(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
-        let state_type = StateType::shared("lb-agent");
+        let state_type = BuiltIn::Continuity.state_type();
         let key = "had-orders";
         let is_recorded = cluster.get(&state_type, key).is_some();
         let is_marked = self.marker.exists();

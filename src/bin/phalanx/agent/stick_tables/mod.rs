@@ -34,7 +34,9 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{Applied, Cluster, Error, NodeId, Options, StateProvider, StateType, SyncableState};
+use phalanx::{
+    Applied, Cluster, Error, NodeId, Options, StateProvider, StateType, SyncableState, for_command::BuiltIn,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
@@ -47,12 +49,7 @@ use tokio::{
 };
 
 pub(super) use self::settings::StickTableSettings;
-use self::{
-    aggregator::Aggregator,
-    codec::PeerFault,
-    layout::Millis,
-    records::{STATE_TYPE, StickRecord},
-};
+use self::{aggregator::Aggregator, codec::PeerFault, layout::Millis, records::StickRecord};
 use super::{clock, sync::lock};
 
 /// The interval at which changes are published and sums are sent. A count waits for one at each end.
@@ -218,7 +215,7 @@ impl Shared {
 
 impl StateProvider for Shared {
     fn provider_type(&self) -> StateType {
-        StateType::per_node(STATE_TYPE)
+        BuiltIn::StickTable.state_type()
     }
 
     fn sync_state(&self) -> Vec<SyncableState> {

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::layout::{Millis, StickKey, StoredType, TableFamily};
 
-/// The per-node type of all these records.
-pub(super) const STATE_TYPE: &str = "haproxy-stick-table";
 pub(super) const CLOCK_KEY: &str = "clock";
 
 /// Intervals at which records are written again. Each record lives twice as long.

@@ -6,9 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use phalanx::{Cluster, StateType, SyncableState};
-
-const TYPE: &str = "lb-slots";
+use phalanx::{Cluster, SyncableState, for_command::BuiltIn};
 
 #[derive(Default)]
 pub(super) struct SlotTables {
@@ -22,7 +20,7 @@ pub(super) struct SlotTables {
 impl SlotTables {
     /// Takes over the fleet's tables, and returns whether they have changed.
     pub(super) fn refresh(&mut self, cluster: &Cluster) -> bool {
-        let records = cluster.states(&StateType::shared(TYPE));
+        let records = cluster.states(&BuiltIn::Slots.state_type());
         if records == self.records {
             return false;
         }
@@ -34,7 +32,7 @@ impl SlotTables {
 
     pub(super) fn publish(&mut self, cluster: &Cluster) {
         for pool in std::mem::take(&mut self.edited) {
-            let _ = cluster.broadcast(StateType::shared(TYPE), &pool, &self.sections[&pool]); // it still serves here
+            let _ = cluster.broadcast(BuiltIn::Slots.state_type(), &pool, &self.sections[&pool]); // it still serves here
         }
     }
 }

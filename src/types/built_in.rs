@@ -1,0 +1,209 @@
+//! The table of the types of records that phalanx itself writes.
+//!
+//! Each row needs every column, so a new type does not compile until it says who may write it. The columns `writer` and
+//! `signature` are part of the protocol: nodes that differ in them refuse each other's records.
+
+use self::{
+    Audience::{Internal, Public},
+    Kind::{PerNode, Shared},
+    Priority::{Bulk, Ordinary, Urgent},
+    Signature::{Signed, Unsigned},
+    Writer::{Granted, GrantedFor, Member, Operator},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Shared,
+    PerNode,
+}
+
+/// The nodes that may write a type once roles are on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Writer {
+    Member,
+    /// Operators, and nodes with the grant for this type.
+    Granted,
+    /// Nodes that may write any of these types, whose orders the records accompany.
+    GrantedFor(&'static [BuiltIn]),
+    Operator,
+}
+
+/// Whether roles sign a type. Any member can forge the records of one that they do not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Signature {
+    Signed,
+    Unsigned,
+}
+
+/// The priority of a type's writes, unless one is marked urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Priority {
+    Urgent,
+    Ordinary,
+    Bulk,
+}
+
+/// Whether a type holds users' data, or only what nodes tell each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Audience {
+    Public,
+    Internal,
+}
+
+struct Row {
+    name: &'static str,
+    kind: Kind,
+    writer: Writer,
+    signature: Signature,
+    priority: Priority,
+    audience: Audience,
+}
+
+/// Declares the enum and its rows together, so that no list of the types can miss one.
+macro_rules! table {
+    ($($variant:ident: $name:literal, $kind:expr, $writer:expr, $signature:expr, $priority:expr, $audience:expr;)*) => {
+        /// A type of records that phalanx itself writes.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum BuiltIn {
+            $(#[doc = concat!("`", $name, "`")] $variant,)*
+        }
+
+        impl BuiltIn {
+            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// The type of that name, if it is built in.
+            #[must_use]
+            pub fn named(name: &str) -> Option<Self> {
+                match name {
+                    $($name => Some(Self::$variant),)*
+                    _ => None,
+                }
+            }
+
+            const fn row(self) -> Row {
+                match self {
+                    $(Self::$variant => Row {
+                        name: $name,
+                        kind: $kind,
+                        writer: $writer,
+                        signature: $signature,
+                        priority: $priority,
+                        audience: $audience,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+const OF_BACKENDS: Writer = GrantedFor(&[BuiltIn::Backend]);
+const OF_ANY_ORDER: Writer = GrantedFor(&[BuiltIn::Backend, BuiltIn::Drain, BuiltIn::LimitRule]);
+
+table! {
+    Backend:        "backend",             Shared,  Granted,      Signed,   Ordinary, Public;
+    Drain:          "drain",               Shared,  Granted,      Signed,   Urgent,   Public;
+    LimitRule:      "lb-limit-rule",       Shared,  Granted,      Signed,   Ordinary, Public;
+    FloorWaiver:    "lb-below-floor",      Shared,  OF_BACKENDS,  Signed,   Ordinary, Internal;
+    OrderAuthor:    "lb-order",            Shared,  OF_ANY_ORDER, Signed,   Ordinary, Internal;
+    Forget:         "lb-forget",           Shared,  Operator,     Signed,   Ordinary, Internal;
+    Health:         "health",              PerNode, Member,       Signed,   Ordinary, Public;
+    CircuitBreaker: "circuit-breaker",     PerNode, Member,       Signed,   Urgent,   Public;
+    DrainProgress:  "lb-drain-progress",   PerNode, Member,       Signed,   Urgent,   Internal;
+    RoleSetting:    "lb-roles",            PerNode, Member,       Signed,   Ordinary, Internal;
+    Conntrack:      "conntrack",           PerNode, Member,       Unsigned, Bulk,     Public;
+    Counter:        "lb-counter",          PerNode, Member,       Unsigned, Ordinary, Public;
+    StickTable:     "haproxy-stick-table", PerNode, Member,       Unsigned, Ordinary, Public;
+    Balancers:      "lb-balancers",        PerNode, Member,       Unsigned, Ordinary, Internal;
+    IssuerNotice:   "lb-issuer",           PerNode, Member,       Unsigned, Ordinary, Internal;
+    LimitSeat:      "lb-limit-seat",       PerNode, Member,       Unsigned, Ordinary, Internal;
+    Limited:        "lb-limited",          PerNode, Member,       Unsigned, Ordinary, Internal;
+    RollClaim:      "lb-roll",             PerNode, Member,       Unsigned, Ordinary, Internal;
+    SourceClaim:    "lb-source",           PerNode, Member,       Unsigned, Ordinary, Internal;
+    Continuity:     "lb-agent",            Shared,  Member,       Unsigned, Ordinary, Internal;
+    Slots:          "lb-slots",            Shared,  Member,       Unsigned, Ordinary, Internal;
+}
+
+impl BuiltIn {
+    /// The name in records.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        self.row().name
+    }
+
+    /// Whether the records are only what nodes tell each other.
+    #[must_use]
+    pub const fn is_internal(self) -> bool {
+        matches!(self.row().audience, Internal)
+    }
+
+    pub(crate) const fn is_per_node(self) -> bool {
+        matches!(self.row().kind, PerNode)
+    }
+
+    pub(crate) const fn writer(self) -> Writer {
+        self.row().writer
+    }
+
+    /// Whether the records are orders once roles are on.
+    pub(crate) const fn is_guarded(self) -> bool {
+        !matches!(self.writer(), Member)
+    }
+
+    pub(crate) const fn is_signed(self) -> bool {
+        matches!(self.row().signature, Signed)
+    }
+
+    pub(crate) const fn priority(self) -> Priority {
+        self.row().priority
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn yes_or_no(fact: bool) -> &'static str {
+        if fact { "yes" } else { "no" }
+    }
+
+    fn in_words(writer: Writer) -> String {
+        match writer {
+            Member => "any member".into(),
+            Granted => "its own grant".into(),
+            Operator => "`operator`".into(),
+            GrantedFor(orders) => {
+                let names: Vec<_> = orders.iter().map(|order| format!("`{}`", order.name())).collect();
+                format!("the grant for {}", names.join(" or "))
+            }
+        }
+    }
+
+    fn in_the_manual(of: BuiltIn) -> String {
+        let cells = [
+            format!("`{}`", of.name()),
+            if of.is_per_node() { "per-node" } else { "shared" }.into(),
+            in_words(of.writer()),
+            yes_or_no(of.is_signed()).into(),
+            format!("{:?}", of.priority()).to_lowercase(),
+            yes_or_no(of.is_internal()).into(),
+        ];
+        format!("| {} |", cells.join(" | "))
+    }
+
+    #[test]
+    fn the_manual_has_the_same_table() {
+        let page = include_str!("../../docs/protocol/state.md");
+        let below_head = page.lines().skip_while(|line| !line.starts_with("| type | kind |")).skip(2);
+        let rows: Vec<_> = below_head.take_while(|line| line.starts_with('|')).collect();
+        let expected: Vec<_> = BuiltIn::ALL.iter().copied().map(in_the_manual).collect();
+        assert_eq!(rows, expected);
+    }
+
+    #[test]
+    fn a_guarded_type_is_shared_and_signed() {
+        for of in BuiltIn::ALL.iter().filter(|of| of.is_guarded()) {
+            assert!(of.is_signed() && !of.is_per_node(), "{of:?}");
+        }
+    }
+}
