@@ -4,7 +4,7 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -14,6 +14,7 @@ use rustix::{
 };
 
 use super::protocol::me;
+use crate::util::files;
 
 /// An exclusive `flock` on a file next to the socket. The system releases it if the process is killed.
 pub(super) struct PathLock {
@@ -26,10 +27,8 @@ impl PathLock {
     pub(super) fn take(socket: &Path) -> io::Result<Self> {
         let mut path = socket.to_owned();
         path.as_mut_os_string().push(".binding");
-        let mut options = File::options();
-        options.write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
         loop {
-            let file = options.open(&path)?;
+            let file = files::open_lock(&path)?;
             let opened = file.metadata()?;
             if opened.uid() != me() {
                 return Err(io::Error::other("another user owns the .binding file next to it"));
@@ -45,7 +44,7 @@ impl PathLock {
 
 impl Drop for PathLock {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path); // the next holder can use it
+        let _ = files::remove(&self.path); // the next holder can use it
         let _ = flock(&self.file, FlockOperation::Unlock); // closing is not enough if a child has inherited it
     }
 }

@@ -6,7 +6,7 @@ use std::{
     os::{
         fd::OwnedFd,
         unix::{
-            fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, lchown},
+            fs::{FileTypeExt, MetadataExt},
             net,
         },
     },
@@ -32,7 +32,7 @@ use super::{
     protocol::me,
     refusal::failure,
 };
-use crate::{Error, driver::for_operator, types::error::OneLine};
+use crate::{Error, driver::for_operator, types::error::OneLine, util::files};
 
 const CLIENTS_MAX: usize = 64;
 /// Readers are counted apart, so that they cannot lock the owner out.
@@ -78,7 +78,7 @@ impl ControlSocket {
             Ok(Self { listener, path: path.into(), inode, has_readers: readers.is_some() })
         });
         if opened.is_err() {
-            let _ = fs::remove_file(path); // the next agent would replace it
+            let _ = files::remove(path); // the next agent would replace it
         }
         opened
     }
@@ -91,7 +91,7 @@ impl ControlSocket {
         let made = missing_dir(path);
         let bound = bind_and_remove(path);
         if let Some(dir) = made {
-            let _ = fs::remove_dir(dir); // harmless if it stays
+            let _ = files::remove_dir(dir); // harmless if it stays
         }
         bound
     }
@@ -172,7 +172,7 @@ impl ControlSocket {
 impl Drop for ControlSocket {
     fn drop(&mut self) {
         if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
-            let _ = fs::remove_file(&self.path); // the next agent replaces it
+            let _ = files::remove(&self.path); // the next agent replaces it
         }
     }
 }
@@ -201,9 +201,9 @@ impl ClientSlots {
 /// Binds the socket. No other agent touches the path until the lock is dropped.
 fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> {
     if let Some(dir) = missing_dir(path) {
-        let mut made = fs::DirBuilder::new().mode(0o700).create(dir);
+        let mut made = files::create_private_dir(dir);
         if made.is_ok() && readers.is_some() {
-            made = set_mode(dir, 0o711); // a second call, because the umask applies to the first
+            made = files::set_mode(dir, 0o711); // a second call, because the umask applies to the first
         }
         // Another agent may have made the directory meanwhile.
         if let Err(error) = made
@@ -213,6 +213,7 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
         }
     }
     let unopened = |error| unusable(path, "it cannot be opened", &error);
+    // `bind` takes only a path. Taking the lock has then checked the links on the way to it.
     let lock = PathLock::take(path).map_err(unopened)?;
     let address = SockAddr::unix(path).map_err(unopened)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(unopened)?;
@@ -229,7 +230,7 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
 
 fn bind_and_remove(path: &Path) -> Result<(), Error> {
     let _locked = bind(path, None)?;
-    let _ = fs::remove_file(path); // an agent would replace it
+    let _ = files::remove(path); // an agent would replace it
     Ok(())
 }
 
@@ -248,19 +249,15 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
         let given = if group == u32::MAX {
             Err(ErrorKind::InvalidInput.into())
         } else {
-            lchown(path, None, Some(group))
+            files::set_group(path, group)
         };
         given.map_err(|error| {
             let remedy = "add this user to the group, and allow chown in its sandbox";
             faulty(path, format!("it cannot be opened to group {group} ({error}); {remedy}"))
         })?;
     }
-    set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(unset)?;
+    files::set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(unset)?;
     Ok(file.ino())
-}
-
-fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
 fn listen(socket: Socket) -> io::Result<UnixListener> {
@@ -288,11 +285,9 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
         return Err(faulty(path, "the file there is not a socket; name another path".into()));
     }
     match net::UnixStream::connect(path) {
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).map_err(|error| {
-                faulty(path, format!("the stale socket cannot be removed ({error}); remove it"))
-            })
-        }
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => files::remove(path).map_err(|error| {
+            faulty(path, format!("the stale socket cannot be removed ({error}); remove it"))
+        }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => {
             Err(faulty(path, format!("another user's program may listen there ({error}); name another path")))

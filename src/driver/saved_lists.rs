@@ -4,7 +4,7 @@
 //! it is loaded, as if a peer had sent it.
 
 use std::{
-    fs, io,
+    io,
     path::Path,
     sync::{Arc, Mutex},
 };
@@ -17,7 +17,7 @@ use crate::{
     Identity,
     driver::{Driver, READ_MAX},
     identity::ListOutcome,
-    util::sync::lock,
+    util::{files, sync::lock},
 };
 
 const MAGIC: &[u8] = b"phalanx lists 1\n";
@@ -73,7 +73,7 @@ fn read(path: &Path) -> io::Result<SavedLists> {
     if !path.is_file() {
         return Ok(SavedLists::default());
     }
-    let bytes = fs::read(path)?;
+    let bytes = files::read(path)?;
     let saved = bytes.strip_prefix(MAGIC).and_then(|encoded| rmp_serde::from_slice(encoded).ok());
     saved.ok_or_else(|| io::Error::other("it is damaged"))
 }

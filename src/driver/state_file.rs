@@ -8,7 +8,7 @@ mod tests;
 
 use std::{
     fmt::Display,
-    fs::{self, File},
+    fs,
     io::{self, BufWriter, Write},
     net::IpAddr,
     path::{Path, PathBuf},
@@ -87,7 +87,7 @@ impl StateFile {
         let read = match fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return (SavedState::default(), None),
             Ok(metadata) if !metadata.is_file() => Err(io::Error::other("it is not a regular file")),
-            _ => fs::read(path),
+            _ => files::read(path),
         };
         let fault = match read.map(|bytes| parse(&bytes.into())) {
             Err(error) => self.kept(&error),
@@ -131,7 +131,7 @@ impl StateFile {
         if !self.path.is_file() {
             return None;
         }
-        let error = File::open(&self.path).err()?;
+        let error = files::open(&self.path).err()?;
         Some(self.kept(&error))
     }
 

@@ -1,7 +1,8 @@
 //! Graceful upgrade: hands a running node over to a new process through a Unix socket.
 //!
-//! Only the node's user can open the socket, so a stolen certificate cannot displace a live node. The old process stops
-//! writing, passes on its state and port, and resumes the node unless the new one confirms that it serves.
+//! Only the node's user can open the socket, so a stolen certificate cannot displace a live node. The new process likewise
+//! believes only a listener of its own user or of root. The old process stops writing, passes on its state and port, and
+//! resumes the node unless the new one confirms that it serves.
 //!
 //! ```text
 //! next: phalanx upgrade 1 <cluster> <node> <port, or 0 for the old one's>
@@ -17,7 +18,7 @@ use std::{
     io::{self, BufRead, BufReader, ErrorKind, Read, Write},
     net::{SocketAddr, UdpSocket},
     os::unix::{
-        fs::{FileTypeExt, MetadataExt, PermissionsExt},
+        fs::{FileTypeExt, MetadataExt},
         net::UnixStream,
     },
     path::{Path, PathBuf},
@@ -40,7 +41,7 @@ use crate::{
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{clock, shown::one_line},
+    util::{clock, files, shown::one_line},
 };
 
 const GREETING: &str = "phalanx upgrade 1";
@@ -71,7 +72,7 @@ impl Predecessor {
             }
             stream => stream?,
         };
-        let mut old = Self(with_timeouts(stream)?);
+        let mut old = Self(with_timeouts(of_trusted_listener(stream, socket)?)?);
         write_line(&mut old.0, &format!("{GREETING} {cluster} {node} {}", bind.port()))?;
         let answer = read_line(&mut old.0)?;
         let (length, port) = match answer.split(' ').collect::<Vec<_>>()[..] {
@@ -107,6 +108,24 @@ impl Predecessor {
         self.0.read_to_end(&mut buckets).ok()?;
         Some(buckets).filter(|buckets| !buckets.is_empty())
     }
+}
+
+/// Returns the connection if this user or root listens at its other end. Anybody else could have bound a free path, and
+/// would choose the node's records.
+fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStream> {
+    // Only tokio's stream has a stable way to read the credentials.
+    stream.set_nonblocking(true)?;
+    let stream = tokio::net::UnixStream::from_std(stream)?;
+    let user = stream.peer_cred()?.uid();
+    if !files::is_trusted_user(user) {
+        let text = format!(
+            "a process of user {user} listens at {}; run both processes as one user, and keep the socket in a \
+             directory that only this user may write to",
+            socket.display()
+        );
+        return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+    }
+    stream.into_std()
 }
 
 /// Waits for the port to be free: a child being forked briefly shares the old process's socket.
@@ -159,8 +178,9 @@ struct UpgradeSocket {
 impl UpgradeSocket {
     /// Binds a socket for this user only. Replaces a stale socket or, if `is_ours`, that of the predecessor.
     fn open(path: &Path, is_ours: bool) -> io::Result<Self> {
+        files::check_links(path)?;
         if is_ours {
-            let _ = fs::remove_file(path); // `bind` reports any problem
+            let _ = files::remove(path); // `bind` reports any problem
         }
         let listener = match UnixListener::bind(path) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
@@ -171,13 +191,13 @@ impl UpgradeSocket {
                 {
                     return Err(error);
                 }
-                fs::remove_file(path)?;
+                files::remove(path)?;
                 UnixListener::bind(path)?
             }
             bound => bound?,
         };
-        fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-        let user = fs::metadata(path)?.uid();
+        files::set_mode(path, 0o600)?;
+        let user = fs::symlink_metadata(path)?.uid();
         Ok(Self { listener, path: path.into(), is_passed_on: Arc::default(), user })
     }
 
@@ -209,7 +229,7 @@ impl UpgradeSocket {
 impl Drop for UpgradeSocket {
     fn drop(&mut self) {
         if !self.is_passed_on.load(SeqCst) {
-            let _ = fs::remove_file(&self.path); // the next process replaces it
+            let _ = files::remove(&self.path); // the next process replaces it
         }
     }
 }

@@ -1,23 +1,33 @@
 //! Replaces files atomically, notices their changes, and makes new names survive a power failure.
+//!
+//! Every file that phalanx writes, or reads back, goes through these functions. They follow only the symbolic links of root
+//! and of the process's user, in any part of a path.
+
+#[cfg(unix)]
+mod place;
+#[cfg(not(unix))]
+mod plain_place;
 
 use std::{
     ffi::OsString,
     fs::{self, File, Metadata},
-    io::{self, Write},
+    io::{self, Read as _, Write},
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
-/// The most symbolic links that are followed, as in Linux.
-const LINKS_MAX: usize = 40;
+#[cfg(unix)]
+use self::place::Place;
+#[cfg(not(unix))]
+use self::plain_place::PlainPlace as Place;
 
 /// The next contents of a file, in a hidden draft beside it. Dropping it removes the draft and leaves the file alone.
 #[derive(Debug)]
 pub struct Replacement {
     file: File,
     /// `None` once it has been renamed.
-    draft: Option<PathBuf>,
-    target: PathBuf,
+    draft: Option<Place>,
+    target: Place,
 }
 
 impl Replacement {
@@ -29,13 +39,11 @@ impl Replacement {
     /// # Errors
     /// If the draft cannot be made.
     pub fn of(path: &Path, mode: u32) -> io::Result<Self> {
-        let target = follow_links(path);
-        let draft = beside(&target, "new");
-        let _ = fs::remove_file(&draft); // if it stays, creating it fails
-        let Ok(old) = fs::metadata(&target) else { return Self::create(draft, target, mode) };
-        let replacement = Self::create(draft, target, 0o600)?;
-        replacement.inherit(&old)?;
-        Ok(replacement)
+        let target = Place::of_target(path)?;
+        let draft = target.sibling(&hidden_name(target.path(), ".phalanx-new"));
+        let _ = draft.remove(); // if it stays, creating it fails
+        let file = target.create_successor(&draft, mode)?;
+        Ok(Self { file, draft: Some(draft), target })
     }
 
     /// Begins a file that takes nothing from its predecessor, and replaces a link and not its target. Whoever has planted
@@ -44,30 +52,10 @@ impl Replacement {
     /// # Errors
     /// If the draft cannot be made.
     pub fn anew(path: &Path, mode: u32) -> io::Result<Self> {
-        let draft = hidden(path, &format!(".{}.tmp", uuid::Uuid::new_v4().simple()));
-        Self::create(draft, path.into(), mode)
-    }
-
-    #[cfg_attr(not(unix), expect(unused_variables, reason = "only Unix has modes"))]
-    fn create(draft: PathBuf, target: PathBuf, mode: u32) -> io::Result<Self> {
-        let mut options = File::options();
-        options.write(true).create_new(true); // never through a link that someone else put there
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
-        Ok(Self { file: options.open(&draft)?, draft: Some(draft), target })
-    }
-
-    fn inherit(&self, old: &Metadata) -> io::Result<()> {
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::{MetadataExt as _, fchown};
-            // Apart, since a member of the group may set it, but only root may set the owner.
-            let _ = fchown(&self.file, None, Some(old.gid()));
-            let _ = fchown(&self.file, Some(old.uid()), None);
-        }
-        #[cfg(all(feature = "control", target_os = "linux"))]
-        copy_attributes(&self.target, &self.file);
-        self.file.set_permissions(old.permissions()) // last, because a new owner clears the set-id bits
+        let target = Place::of_name(path)?;
+        let draft = target.sibling(&hidden_name(path, &format!(".{}.tmp", uuid::Uuid::new_v4().simple())));
+        let file = draft.create_new(mode)?;
+        Ok(Self { file, draft: Some(draft), target })
     }
 
     /// Flushes the contents to disk. Publishing does that too.
@@ -85,10 +73,10 @@ impl Replacement {
     pub fn publish(mut self) -> io::Result<PathBuf> {
         self.sync()?;
         if let Some(draft) = &self.draft {
-            fs::rename(draft, &self.target)?;
+            draft.rename_to(&self.target)?;
         }
         self.draft = None;
-        Ok(self.target.clone())
+        Ok(self.target.path().into())
     }
 
     /// Gives the draft the file's name by a link, which never replaces a file.
@@ -97,7 +85,7 @@ impl Replacement {
     /// If the file exists, or the file system has no hard links.
     pub fn publish_if_absent(&self) -> io::Result<()> {
         self.sync()?;
-        self.draft.as_ref().map_or(Ok(()), |draft| fs::hard_link(draft, &self.target))
+        self.draft.as_ref().map_or(Ok(()), |draft| draft.link_to(&self.target))
     }
 }
 
@@ -114,7 +102,7 @@ impl Write for Replacement {
 impl Drop for Replacement {
     fn drop(&mut self) {
         if let Some(draft) = &self.draft {
-            let _ = fs::remove_file(draft); // the caller gets the original error
+            let _ = draft.remove(); // the caller gets the original error
         }
     }
 }
@@ -129,45 +117,114 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<PathBuf> {
     replacement.publish()
 }
 
+/// Reads a file that phalanx has written, or whose contents it may copy to another file.
+///
+/// # Errors
+/// If it cannot be read, is not a regular file, or lies behind another user's link.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut contents = Vec::new();
+    open(path)?.read_to_end(&mut contents)?;
+    Ok(contents)
+}
+
+/// Reads a text file as [`read`] does.
+///
+/// # Errors
+/// Fails like that function, and if the file is not UTF-8.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    io::read_to_string(open(path)?)
+}
+
+/// Opens a regular file for reading.
+///
+/// # Errors
+/// Fails like [`read`].
+pub fn open(path: &Path) -> io::Result<File> {
+    let file = Place::of_target(path)?.open()?;
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    Ok(file)
+}
+
+/// Creates an empty file whose existence is its meaning. A file that exists stays as it is.
+///
+/// # Errors
+/// If it cannot be created, or lies behind another user's link.
+pub fn create_marker(path: &Path) -> io::Result<File> {
+    Place::of_target(path)?.open_or_create(0o666)
+}
+
+/// Creates a file for reading and appending, with `mode` less the umask.
+///
+/// # Errors
+/// If the name is taken, even by a link, or its folder lies behind another user's link.
+pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
+    Place::of_name(path)?.create_new(mode)
+}
+
+/// Opens or creates a file to take a lock on. It is never a link.
+#[cfg(all(feature = "control", unix))]
+pub(crate) fn open_lock(path: &Path) -> io::Result<File> {
+    Place::of_name(path)?.open_or_create(0o600)
+}
+
+/// Removes a file, or a link and not its target.
+///
+/// # Errors
+/// If it cannot be removed, or its folder lies behind another user's link.
+pub fn remove(path: &Path) -> io::Result<()> {
+    Place::of_name(path)?.remove()
+}
+
+/// Removes an empty directory.
+pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
+    Place::of_name(dir)?.remove_folder()
+}
+
+/// Checks that `path` leads through no link of another user. This is for a diagnosis, and for a call that takes only a path.
+///
+/// # Errors
+/// If it does, or a folder on the way cannot be entered.
+pub fn check_links(path: &Path) -> io::Result<()> {
+    Place::of_target(path).map(drop)
+}
+
+/// Sets the mode of a socket or a directory, and never of a link's target.
+#[cfg(unix)]
+pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    Place::of_name(path)?.set_mode(mode)
+}
+
+/// Sets the group of a file, and never of a link's target.
+#[cfg(all(feature = "control", unix))]
+pub(crate) fn set_group(path: &Path, group: u32) -> io::Result<()> {
+    Place::of_name(path)?.set_group(group)
+}
+
+/// Creates one directory that only this user may enter.
+#[cfg(all(feature = "control", unix))]
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    Place::of_name(dir)?.create_folder(0o700)
+}
+
+/// Whether a user is root or the user of this process.
+#[cfg(unix)]
+pub(crate) fn is_trusted_user(user: u32) -> bool {
+    user == 0 || user == rustix::process::geteuid().as_raw()
+}
+
 /// A hidden path next to `path`, which patterns such as `include *.conf` do not match.
 #[must_use]
 pub fn beside(path: &Path, what: &str) -> PathBuf {
-    hidden(path, &format!(".phalanx-{what}"))
+    path.with_file_name(hidden_name(path, &format!(".phalanx-{what}")))
 }
 
-fn hidden(path: &Path, suffix: &str) -> PathBuf {
+fn hidden_name(path: &Path, suffix: &str) -> OsString {
     let mut name = OsString::from(".");
     name.push(path.file_name().unwrap_or_default());
     name.push(suffix);
-    path.with_file_name(name)
-}
-
-/// The end of a chain of symbolic links, which need not exist.
-fn follow_links(path: &Path) -> PathBuf {
-    let mut path = PathBuf::from(path);
-    for _ in 0..LINKS_MAX {
-        let Ok(next) = fs::read_link(&path) else { break };
-        path = parent(&path).join(next);
-    }
-    path
-}
-
-/// Copies the extended attributes that this user may set. Access control lists and security labels are among them.
-#[cfg(all(feature = "control", target_os = "linux"))]
-fn copy_attributes(from: &Path, to: &File) {
-    use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};
-
-    /// Linux's limit for the list of names, and for a value.
-    const LEN_MAX: usize = 64 * 1024;
-    let _ = fremovexattr(to, "system.posix_acl_access"); // the directory's default, which the old file may lack
-    let mut names = vec![0_u8; LEN_MAX];
-    let mut value = vec![0_u8; LEN_MAX];
-    let names_len = listxattr(from, &mut names[..]).unwrap_or(0);
-    for name in names[..names_len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        if let Ok(len) = getxattr(from, name, &mut value[..]) {
-            let _ = fsetxattr(to, name, &value[..len], XattrFlags::empty());
-        }
-    }
+    name
 }
 
 /// A file's state at one moment. It differs once the file has been written or replaced, also if its size and its time
@@ -200,7 +257,7 @@ impl FileStamp {
 
 /// Renames a file durably, replacing `to`.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
+    Place::of_name(from)?.rename_to(&Place::of_name(to)?)?;
     sync_name(to)
 }
 
@@ -210,13 +267,16 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory and its missing parents.
-pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// If one cannot be made, or lies behind another user's link.
+pub fn create_dir(dir: &Path) -> io::Result<()> {
     let missing: Vec<PathBuf> = dir
         .ancestors()
         .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
         .map(Into::into)
         .collect();
-    fs::create_dir_all(dir)?;
+    Place::create_folders(dir)?;
     missing.iter().try_for_each(|made| sync_name(made))
 }
 
@@ -269,7 +329,38 @@ pub(crate) mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "nothing else is left");
     }
 
-    #[cfg(all(feature = "control", target_os = "linux"))]
+    #[cfg(unix)]
+    #[test]
+    fn own_links_are_followed_in_every_part_of_a_path_but_not_in_a_circle() {
+        use std::os::unix::fs::symlink;
+
+        let dir = tempfile::tempdir().unwrap();
+        create_dir(&dir.path().join("real/inner")).unwrap();
+        symlink(dir.path().join("real/inner"), dir.path().join("folder")).unwrap();
+        symlink("../file", dir.path().join("real/inner/link")).unwrap();
+        replace(&dir.path().join("folder/link"), b"1").unwrap();
+        assert_eq!(read(&dir.path().join("folder/../file")).unwrap(), b"1");
+        assert_eq!(fs::read(dir.path().join("real/file")).unwrap(), b"1");
+        symlink("circle", dir.path().join("circle")).unwrap();
+        assert!(replace(&dir.path().join("circle"), b"1").is_err());
+        assert!(create_dir(&dir.path().join("circle/below")).is_err());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_folder_that_is_swapped_for_a_link_does_not_redirect_a_replacement() {
+        let dir = tempfile::tempdir().unwrap();
+        let [folder, moved, other] = ["folder", "moved", "other"].map(|name| dir.path().join(name));
+        create_dir(&folder).unwrap();
+        create_dir(&other).unwrap();
+        let replacement = Replacement::of(&folder.join("f"), 0o600).unwrap();
+        fs::rename(&folder, &moved).unwrap();
+        std::os::unix::fs::symlink(&other, &folder).unwrap();
+        replacement.publish().unwrap();
+        assert!(moved.join("f").exists() && !other.join("f").exists());
+    }
+
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_replaced_file_keeps_its_access_control_list() {
         use rustix::fs::{XattrFlags, getxattr, setxattr};

@@ -9,6 +9,7 @@
 mod abuse;
 mod balancers;
 mod checks;
+mod links;
 mod lost_nodes;
 mod netns;
 mod pool;

@@ -7,8 +7,11 @@ use std::{
     process::{Command, Stdio},
 };
 
+use phalanx::Cluster;
+
 use crate::support::{
     agents::{Agent, Desk},
+    nodes::node,
     process::{Process, outcome},
     skip::skip,
     wait::until,
@@ -147,6 +150,15 @@ async fn a_command_refuses_another_users_socket_at_a_path_that_anybody_could_tak
     for dir in ["run/own", "to-run"] {
         host.run(READER, &format!("info --socket {dir}/a.sock"), 0);
     }
+}
+
+#[tokio::test]
+async fn a_new_process_takes_no_state_from_another_users_listener() {
+    let Some(host) = SharedDesk::new() else { return };
+    let listener = host.start("run/agent.sock").await;
+    let next = Cluster::new(node(&host.0.authority, "lb-2", &[])).unwrap();
+    let error = next.take_over(&listener.socket).await.unwrap_err().to_string();
+    assert!(error.contains("a process of user 61001 listens"), "{error}");
 }
 
 #[test]

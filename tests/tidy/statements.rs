@@ -3,11 +3,24 @@
 use super::{Source, line_of, none, sources};
 
 /// The one place that replaces files, and the one that runs a shell.
-const FILES: &str = "src/util/files.rs";
+const FILES: &str = "src/util/files";
+/// Only tests compile this file, which writes their samples.
+const GOLDEN: &str = "src/wire/golden.rs";
 const SHELL: &str = "src/bin/phalanx/shell.rs";
 /// The table of the built-in types of records.
 const TYPES: &str = "src/types/built_in.rs";
 const REPLACING: [&str; 5] = ["fs::rename", " rename,", "renameat", "hard_link", ".persist("];
+/// Calls that would follow another user's link.
+const WRITING: [&str; 8] = [
+    "fs::write",
+    "fs::copy",
+    "fs::create_dir",
+    "fs::remove_",
+    "fs::set_permissions",
+    "File::create",
+    "DirBuilder",
+    ".create_new(",
+];
 const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
 
 #[test]
@@ -43,9 +56,12 @@ fn faults(source: &Source) -> Vec<String> {
     for at in tuple_assignments(code) {
         found.push((line_of(code, at), "assign each part in a statement of its own"));
     }
-    if source.path != FILES {
+    if !source.path.starts_with(FILES) && source.path != GOLDEN {
         for (at, _) in REPLACING.iter().flat_map(|word| code.match_indices(word)) {
             found.push((line_of(code, at), "util::files replaces files, and keeps their rights"));
+        }
+        for (at, _) in WRITING.iter().flat_map(|word| code.match_indices(word)) {
+            found.push((line_of(code, at), "util::files writes files, and follows no link of another user"));
         }
     }
     if source.path != SHELL {

@@ -1,12 +1,13 @@
 //! The `manual` command: writes a manual page for each command, from its help texts.
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
 
 use clap::{Command, CommandFactory as _};
 use clap_mangen::{
     Man,
     roff::{Roff, roman},
 };
+use phalanx::for_command::files;
 
 use crate::{
     options::Cli,
@@ -36,7 +37,7 @@ pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
     let unwritable = |error: io::Error| {
         Failure::new(format!("{}: it cannot be written ({error}); choose another directory", out.display()))
     };
-    fs::create_dir_all(out).map_err(unwritable)?;
+    files::create_dir(out).map_err(unwritable)?;
     let count = write_pages(&command, FILES, out).map_err(unwritable)?;
     Ok(Report::new(format!("wrote {count} manual pages to {}", out.display()))
         .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
@@ -53,7 +54,7 @@ fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize>
     man.render(&mut page)?;
     page.extend(sections(&command.get_after_help().map(ToString::to_string).unwrap_or_default()).bytes());
     page.extend(ending.bytes());
-    fs::write(out.join(man.get_filename()), page)?;
+    files::replace(&out.join(man.get_filename()), &page)?;
     let mut count = 1;
     for below in command.get_subcommands() {
         count += write_pages(below, ".SH SEE ALSO\nphalanx(1)\n", out)?;

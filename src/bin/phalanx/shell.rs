@@ -5,12 +5,13 @@ use std::{
     fs::File,
     future::ready,
     io::{self, Read as _, Seek as _},
-    os::unix::{fs::OpenOptionsExt as _, process::CommandExt as _},
+    os::unix::process::CommandExt as _,
     path::Path,
     process::{ExitCode, ExitStatus, Stdio},
     time::Duration,
 };
 
+use phalanx::for_command::files;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, setsid};
 use tokio::{
     process::{Child, Command},
@@ -218,8 +219,8 @@ async fn status_and_output(
     dir: &Path,
     output: &Path,
 ) -> Result<(ExitStatus, Vec<u8>), ShellError> {
-    let _ = std::fs::remove_file(output); // an earlier daemon may still write there
-    let mut file = File::options().read(true).append(true).create_new(true).mode(0o600).open(output)?;
+    let _ = files::remove(output); // an earlier daemon may still write there
+    let mut file = files::create_new(output, 0o600)?;
     let command = ShellCommand::start(line, dir, file.try_clone()?.into(), file.try_clone()?.into())?;
     let status = command.status().await?;
     let mut said = Vec::new();

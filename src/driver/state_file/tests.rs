@@ -77,7 +77,7 @@ impl Site {
             for time in summary.peers.iter_mut().map(|(_, seen)| seen).chain([&mut summary.written_ms]) {
                 *time = time.saturating_add_signed(-off_ms);
             }
-            let mut writer = StateWriter::new(File::create(self.path(number)).unwrap()).unwrap();
+            let mut writer = StateWriter::new(fs::File::create(self.path(number)).unwrap()).unwrap();
             for slice in &slices {
                 writer.slice(slice).unwrap();
             }

@@ -5,7 +5,7 @@
 //! harmless. `crl.pem` has each root's list, `issued/` the ledger, `ca.format` the format mark.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::Write,
     path::{Path, PathBuf},
     sync::Mutex,
@@ -27,6 +27,7 @@ use crate::{
         file::{self, CRL_LEN_MAX, Draft, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
+    util::files,
 };
 
 const CA: &str = "ca.pem";
@@ -241,7 +242,7 @@ struct Lock(PathBuf);
 impl Lock {
     fn take(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(LOCK);
-        match File::options().write(true).create_new(true).open(&path) {
+        match files::create_new(&path, 0o666) {
             Ok(mut file) => {
                 let _ = write!(file, "{}", std::process::id()); // for people; the file alone is the lock
                 Ok(Self(path))
@@ -264,12 +265,12 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0); // if this fails, the next writer's error names the file
+        let _ = files::remove(&self.0); // if this fails, the next writer's error names the file
     }
 }
 
 fn remove(path: &Path) -> Result<(), Error> {
-    match fs::remove_file(path) {
+    match files::remove(path) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
             Err(Error::file("remove", path, source, "remove it by hand; the key in it is in ca.key too"))
         }

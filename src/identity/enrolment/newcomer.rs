@@ -2,7 +2,7 @@
 //! retry asks for the same key. The certificate comes last: a host that has it has everything.
 
 use std::{
-    fmt, fs,
+    fmt,
     net::SocketAddr,
     path::{Path, PathBuf},
     time::SystemTime,
@@ -32,6 +32,7 @@ use crate::{
         x509::{self, Facts},
     },
     types::roles::FleetRoles,
+    util::files,
 };
 
 pub(crate) const NEW_TOKEN: &str = "make a new token: phalanx token";
@@ -70,8 +71,8 @@ impl Made {
     /// Removes them. Only for a key that no issuer can have recorded.
     pub(crate) fn undo(self) {
         for path in self.0 {
-            if fs::remove_file(&path).is_err() {
-                let _ = fs::remove_dir(&path); // the caller reports the error that led here
+            if files::remove(&path).is_err() {
+                let _ = files::remove_dir(&path); // the caller reports the error that led here
             }
         }
     }
@@ -233,12 +234,12 @@ impl Newcomer {
         Contacts { roles: answer.roles.cloned(), ..addresses }.write_beside(cert)?;
         if held(cert)?.is_some_and(|(_, facts)| facts.key != self.key.der_bytes()) {
             // After a crash, a certificate beside another key would fail every start. Without one, the node enrols.
-            fs::remove_file(cert)
+            files::remove(cert)
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
         }
         file::write(key, "private key", self.key.serialize_pem().into(), true)?;
         file::write(cert, "certificate", pem::certificates_pem(identity.chain()), false)?;
-        let _ = fs::remove_file(pending_path(key)); // a copy that is left is ignored
+        let _ = files::remove(&pending_path(key)); // a copy that is left is ignored
         Files::read(&self.files)?.load(None)
     }
 

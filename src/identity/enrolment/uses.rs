@@ -37,7 +37,7 @@ impl TokenUses {
         for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
             let end = entry.file_name().to_str().and_then(|name| name.split('-').next()?.parse::<i64>().ok());
             if end.is_some_and(|end| end < seconds(now - DAY * KEPT_DAYS)) {
-                fs::remove_dir_all(entry.path()).map_err(unusable)?;
+                remove_record(&entry.path()).map_err(unusable)?;
             }
         }
         Ok(Self { dir: Mutex::new(dir.into()) })
@@ -55,10 +55,18 @@ impl TokenUses {
             return Ok(false);
         }
         // Also for a known key: the process that recorded it may have been killed before these calls.
-        fs::File::create(&path)?.sync_all()?;
+        files::create_marker(&path)?.sync_all()?;
         file::step();
         files::sync(&dir)?;
         files::sync(&root)?;
         Ok(true)
     }
+}
+
+/// Removes the directory of one token.
+fn remove_record(dir: &Path) -> io::Result<()> {
+    for key in fs::read_dir(dir)? {
+        files::remove(&key?.path())?;
+    }
+    files::remove_dir(dir)
 }

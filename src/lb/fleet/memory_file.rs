@@ -1,8 +1,8 @@
 //! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and restores it.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::{fs, io};
 
 use crate::lb::steering::{Memory, Steering};
 use crate::lb::table::{AttachedTable, Changes, TableHandle};
@@ -34,7 +34,7 @@ pub(super) fn attach(
 ) -> Result<(AttachedTable<Steering>, Option<Arc<MemoryFile>>), Error> {
     let Some(path) = path else { return Ok((AttachedTable::attach(cluster, steering)?, None)) };
     let decode = |bytes: Vec<u8>| Memory::decode(&bytes).map_err(io::Error::other);
-    match fs::read(&path).and_then(decode) {
+    match files::read(&path).and_then(decode) {
         Ok(memory) => steering.restore(memory, std::time::Duration::ZERO, &mut Changes::new(false)),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
         Err(error) => {
@@ -80,7 +80,7 @@ impl MemoryFile {
         let Some((revision, memory)) = news else { return Ok(()) };
         let written = match memory {
             Some(memory) => self.write(&memory.encode()),
-            None if self.path.exists() => fs::remove_file(&self.path),
+            None if self.path.exists() => files::remove(&self.path),
             None => Ok(()),
         };
         *last_save = if written.is_ok() { LastSave::Revision(revision) } else { LastSave::Failed };

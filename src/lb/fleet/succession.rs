@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak, mpsc};
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::Inner;
 use crate::lb::{drain::EarlierLoad, steering::Steering};
 use crate::types::error::OneLine;
-use crate::util::{clock, sync::lock};
+use crate::util::{clock, files, sync::lock};
 
 const FORMAT: u32 = 1;
 /// Follows the upgrade socket's name, and is followed by six digits.
@@ -67,7 +67,7 @@ impl Drop for OldSocket {
     fn drop(&mut self) {
         self.alive = None;
         let _ = UnixStream::connect(&self.path); // wakes the thread
-        let _ = fs::remove_file(&self.path); // otherwise the next process does
+        let _ = files::remove(&self.path); // otherwise the next process does
     }
 }
 
@@ -143,7 +143,7 @@ fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLo
     for socket in std::mem::take(sockets) {
         let open = match ask(&socket, &question) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
-                let _ = fs::remove_file(&socket); // its process may have removed it
+                let _ = files::remove(&socket); // its process may have removed it
                 continue;
             }
             answer => answer.unwrap_or_default(),
@@ -160,6 +160,10 @@ fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLo
 
 fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
     let stream = UnixStream::connect(socket)?;
+    // Another user can bind the path only after the replaced process has exited.
+    if !files::is_trusted_user(fs::symlink_metadata(socket)?.uid()) {
+        return Err(ErrorKind::NotFound.into());
+    }
     send(&stream, question)?;
     let answer: Answer = receive(&stream)?;
     if answer.format == FORMAT { Ok(answer.open) } else { Err(ErrorKind::InvalidData.into()) }
@@ -178,10 +182,11 @@ impl Inner {
     fn listen(self: &Arc<Self>, upgrade: &Path) -> io::Result<OldSocket> {
         let mut path = upgrade.as_os_str().to_owned();
         path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
+        files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
         let (keep_alive, alive) = mpsc::channel();
         let socket = OldSocket { path: path.into(), alive: Some(keep_alive) };
-        fs::set_permissions(&socket.path, fs::Permissions::from_mode(0o600))?;
+        files::set_mode(&socket.path, 0o600)?;
         // Until now, the umask may have let other users connect.
         listener.set_nonblocking(true)?;
         while listener.accept().is_ok() {}

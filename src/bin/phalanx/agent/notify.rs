@@ -2,7 +2,7 @@
 
 use std::{
     ffi::OsStr,
-    fs, io,
+    io,
     net::{IpAddr, UdpSocket},
     os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
@@ -52,14 +52,14 @@ impl ReadyFile {
     /// Removes a file left by a killed agent. Keeps it if its port is in use on `host`, as that agent may still run.
     pub(super) fn make_room(path: &Path, host: IpAddr) -> Result<(), String> {
         Self::check(path)?;
-        let content = fs::read_to_string(path).unwrap_or_default();
+        let content = files::read_text(path).unwrap_or_default();
         let port = content.trim_end().rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if let Some(port) = port
             && UdpSocket::bind((host, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
         {
             return Ok(());
         }
-        match fs::remove_file(path) {
+        match files::remove(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!(
                 "ready-file {}: an old one cannot be removed ({error}); remove it",
                 path.display()
@@ -82,14 +82,16 @@ fn unwritable(path: &Path, error: &io::Error) -> String {
 impl Drop for ReadyFile {
     fn drop(&mut self) {
         // Another agent may have replaced the file.
-        if fs::read_to_string(&self.path).is_ok_and(|content| content == self.content) {
-            let _ = fs::remove_file(&self.path); // the next start replaces it
+        if files::read_text(&self.path).is_ok_and(|content| content == self.content) {
+            let _ = files::remove(&self.path); // the next start replaces it
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

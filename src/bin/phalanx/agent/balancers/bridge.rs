@@ -2,13 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use phalanx::for_command::files::{beside, replace};
+use phalanx::for_command::files::{self, beside, replace};
 use phalanx::lb::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery, PoolMember,
     PoolServer, external::Unused,
@@ -87,7 +86,7 @@ impl Bridge {
         lock(&node.inboxes).push(Arc::clone(&inbox));
         let file = if node.fleet.is_observing() { None } else { file };
         let ledger_file = file.map(|file| beside(file, "addresses"));
-        let saved = ledger_file.as_ref().and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let saved = ledger_file.as_ref().and_then(|path| files::read(path).ok()).unwrap_or_default();
         let mut witness = Witness::default();
         witness.ledger = AddressLedger::restored(&saved);
         let bridge = Self {

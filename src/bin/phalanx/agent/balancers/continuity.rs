@@ -5,13 +5,17 @@
 //! that exists while the balancer has orders, and a record that exists once the cluster has had any.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use phalanx::for_command::files::beside;
-use phalanx::{Cluster, for_command::BuiltIn};
+use phalanx::{
+    Cluster,
+    for_command::{
+        BuiltIn,
+        files::{self, beside},
+    },
+};
 use tokio::time::Instant;
 
 use crate::agent::clock;
@@ -58,10 +62,10 @@ impl Continuity {
             let _ = cluster.broadcast(state_type, key, &true);
         }
         if has_orders && !is_marked {
-            let _ = fs::write(&self.marker, "");
+            let _ = files::create_marker(&self.marker);
         }
         if !has_orders && is_marked {
-            let _ = fs::remove_file(&self.marker);
+            let _ = files::remove(&self.marker);
         }
         true
     }

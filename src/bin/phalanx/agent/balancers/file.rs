@@ -1,15 +1,15 @@
 //! Writes the files that are generated for other programs, and detects and backs up manual edits.
 //!
 //! A replaced file keeps its mode, its access control list and other attributes, and a symbolic link to it. It keeps its
-//! owner and group as far as the agent's user may set them. Another hard link keeps the old contents.
+//! owner and group as far as the agent's user may set them. Another hard link keeps the old contents. A link of another
+//! user than root is neither written nor read, since a backup would reveal its target.
 
 use std::{
-    fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
-use phalanx::for_command::files::{FileStamp, Replacement, beside, replace};
+use phalanx::for_command::files::{self, FileStamp, Replacement, beside, replace};
 use rustix::fs::Access;
 
 /// The most backups besides the latest. The first ones stay, since the user's original is among them.
@@ -42,8 +42,8 @@ pub(super) enum FileStatus {
 impl GeneratedFile {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
-            written: fs::read(beside(&path, "last")).ok(),
-            neutral: fs::read(beside(&path, "neutral")).ok(),
+            written: files::read(&beside(&path, "last")).ok(),
+            neutral: files::read(&beside(&path, "neutral")).ok(),
             stamp: None,
             path,
         }
@@ -54,7 +54,7 @@ impl GeneratedFile {
     }
 
     pub(super) fn read(&self) -> io::Result<Option<Vec<u8>>> {
-        match fs::read(&self.path) {
+        match files::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             found => found.map(Some),
         }
@@ -109,7 +109,7 @@ impl GeneratedFile {
         if self.neutral.as_deref() != contents {
             match contents {
                 Some(contents) => _ = self.copy(contents, "neutral")?,
-                None => _ = fs::remove_file(beside(&self.path, "neutral")),
+                None => _ = files::remove(&beside(&self.path, "neutral")),
             }
             self.neutral = contents.map(Into::into);
         }
@@ -132,7 +132,7 @@ impl GeneratedFile {
         self.forget();
         match found {
             Some(found) => _ = replace(&self.path, &found)?,
-            None => fs::remove_file(&self.path)?,
+            None => files::remove(&self.path)?,
         }
         written.map_or(Ok(()), |written| self.remember(written))
     }
@@ -145,7 +145,7 @@ impl GeneratedFile {
 
     /// Saves contents that phalanx did not write. An earlier backup gets the first number that is free.
     fn back_up(&self, contents: &[u8]) -> io::Result<PathBuf> {
-        if let Ok(earlier) = fs::read(beside(&self.path, "old"))
+        if let Ok(earlier) = files::read(&beside(&self.path, "old"))
             && earlier != contents
         {
             let mut numbered = (1..=BACKUPS_MAX).map(|number| format!("old-{number}"));
@@ -159,7 +159,7 @@ impl GeneratedFile {
     /// Called before each write, so that a crash cannot make the write look like a manual edit.
     fn forget(&mut self) {
         self.written = None;
-        let _ = fs::remove_file(beside(&self.path, "last"));
+        let _ = files::remove(&beside(&self.path, "last"));
     }
 
     /// Writes a hidden copy that only the agent's user can read: the file may contain secrets.
@@ -179,7 +179,11 @@ impl GeneratedFile {
 /// Says why the agent could not make a file in the directory of `path`, if it could not.
 pub(super) fn unwritable(path: &Path) -> Option<String> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let error = io::Error::from(rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK).err()?);
+    let Err(error) = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) else {
+        let error = files::check_links(path).err()?;
+        return Some(format!("{} cannot be written: {error}", path.display()));
+    };
+    let error = io::Error::from(error);
     Some(format!(
         "{} cannot be written ({error}); create its directory, and let the agent write there",
         path.display()
@@ -188,6 +192,8 @@ pub(super) fn unwritable(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -2,13 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs::File,
     io::{self, IsTerminal as _, Read as _, Write as _, stderr, stdout},
-    os::unix::fs::OpenOptionsExt as _,
     process::{self, Stdio},
     time::Duration,
 };
 
+use phalanx::for_command::files;
 use serde_json::json;
 
 use super::{
@@ -109,9 +109,9 @@ impl Console {
 impl Terminal {
     fn open() -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("phalanx-roll-{}", process::id()));
-        let output = File::options().append(true).create_new(true).mode(0o600).open(&path)?;
-        let unread = File::open(&path);
-        fs::remove_file(&path)?;
+        let output = files::create_new(&path, 0o600)?;
+        let unread = files::open(&path);
+        files::remove(&path)?;
         Ok(Self { output, unread: unread?, parts: BTreeMap::new(), status: String::new(), muted: None })
     }
 

@@ -14,11 +14,12 @@ mod processes;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
-    fs, io,
+    io,
     net::SocketAddr,
     path::PathBuf,
 };
 
+use phalanx::for_command::files;
 use phalanx::lb::BalancerCondition;
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -132,7 +133,7 @@ impl Envoy {
         if self.bridge.is_observing() {
             return Ok(());
         }
-        fs::create_dir_all(&self.settings.endpoints)?;
+        files::create_dir(&self.settings.endpoints)?;
         for (name, pool) in self.pools.iter_mut().filter(|(_, pool)| !pool.file.path().exists()) {
             pool.file.settle(eds::endpoints(name, &[], &Parting::new()).as_bytes())?;
         }
@@ -263,6 +264,8 @@ impl Envoy {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use std::sync::Arc;
 
     use phalanx::{Cluster, Config, lb::Fleet};

@@ -15,13 +15,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    fs,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     net::SocketAddr,
     path::{Path, PathBuf},
 };
 
-use phalanx::for_command::files::replace;
+use phalanx::for_command::files::{read_text, replace};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -81,10 +80,10 @@ impl StateFiles {
         state: Option<PathBuf>,
         notes: PathBuf,
     ) -> (Self, Vec<Row>, BTreeMap<ServerId, Notes>) {
-        let of_state = state.as_ref().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        let of_state = state.as_ref().and_then(|path| read_text(path).ok()).unwrap_or_default();
         // An earlier version may have run since the notes were written.
         let is_format_1 = of_state.contains(NOTES) || of_state.contains(UNMODIFIED);
-        let own = if is_format_1 { None } else { fs::read_to_string(&notes).ok() };
+        let own = if is_format_1 { None } else { read_text(&notes).ok() };
         let (rows, saved) = read(own.as_ref().unwrap_or(&of_state));
         let pinned = of_state.lines().filter_map(Row::read).map(|row| row.place()).collect();
         (Self { state, notes, notes_hash: None, state_hash: None, pinned }, rows, saved)
@@ -192,6 +191,8 @@ fn is_unedited(row: &Row, config: &ConfigFiles) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::{
         super::report::tests::{CHECKED_3_4, place},
         *,

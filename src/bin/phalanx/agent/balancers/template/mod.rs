@@ -11,9 +11,9 @@ mod settings;
 mod source;
 mod trials;
 
-use std::{collections::BTreeSet, fs, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
-use phalanx::for_command::files::beside;
+use phalanx::for_command::files::{self, beside};
 use phalanx::lb::PoolMember;
 use tokio::time::Instant;
 
@@ -157,7 +157,7 @@ impl Program {
 
     fn end_reload(&self) {
         if self.load.needs_no_reload() {
-            let _ = fs::remove_file(self.pending());
+            let _ = files::remove(&self.pending());
         }
     }
 
@@ -303,7 +303,7 @@ impl Program {
     /// Writes the file, checks it and runs the reload command. Their failure is a matter for `load`.
     async fn reload(&mut self, contents: &str) -> io::Result<()> {
         let TemplateSettings { target, check, command, dir, .. } = self.settings.clone();
-        fs::write(self.pending(), "")?;
+        files::create_marker(&self.pending())?;
         let before = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
         let begun = clock::now();

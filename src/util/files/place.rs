@@ -1,0 +1,307 @@
+//! Resolves the path of a file that phalanx writes, and follows only the symbolic links of root and of its own user.
+//!
+//! An agent that runs as root may write into a folder of the balancer's user, who could link to any other file. That user
+//! could also swap a folder for a link after a check. So each folder is opened relative to its parent, and every operation
+//! uses the open folder and follows no link.
+
+use std::{
+    ffi::{OsStr, OsString},
+    fs::File,
+    io::{self, ErrorKind},
+    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    path::{Component, Path, PathBuf},
+    sync::Arc,
+};
+
+use rustix::{
+    fs::{self, AtFlags, CWD, FileType, Mode, OFlags, Stat},
+    io::Errno,
+    process::geteuid,
+};
+
+use crate::util::shown;
+
+/// The most symbolic links that are followed, as in Linux.
+const LINKS_MAX: usize = 40;
+/// Opens a folder that this user may enter but not list, where the system can.
+#[cfg(target_os = "linux")]
+const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+#[cfg(not(target_os = "linux"))]
+const HANDLE: OFlags = OFlags::RDONLY.union(OFlags::CLOEXEC);
+const FOLDER: OFlags = HANDLE.union(OFlags::DIRECTORY);
+/// Without `NONBLOCK`, a FIFO in a file's place would wait for its other end.
+const FILE: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
+
+/// A name in an open folder. The file need not exist.
+#[derive(Debug)]
+pub(super) struct Place {
+    folder: Arc<OwnedFd>,
+    name: OsString,
+    /// The path by which the place was reached, for messages.
+    path: PathBuf,
+}
+
+/// The progress of resolving one path.
+struct Walk {
+    folder: OwnedFd,
+    path: PathBuf,
+    links: usize,
+    creates_folders: bool,
+}
+
+impl Place {
+    /// Finds the file that `path` leads to.
+    pub(super) fn of_target(path: &Path) -> io::Result<Self> {
+        let mut walk = Walk::begin(path)?;
+        let mut name = walk.enter_parent(path)?;
+        while let Some(target) = walk.link_target(&name)? {
+            name = walk.enter_parent(&target)?;
+        }
+        Ok(walk.end_at(name))
+    }
+
+    /// Finds the last name of `path`, even if that is a link.
+    pub(super) fn of_name(path: &Path) -> io::Result<Self> {
+        let mut walk = Walk::begin(path)?;
+        let name = walk.enter_parent(path)?;
+        Ok(walk.end_at(name))
+    }
+
+    /// Creates a folder and its missing parents.
+    pub(super) fn create_folders(path: &Path) -> io::Result<()> {
+        let mut walk = Walk::begin(path)?;
+        walk.creates_folders = true;
+        walk.enter(path)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn sibling(&self, name: &OsStr) -> Self {
+        Self { folder: Arc::clone(&self.folder), name: name.into(), path: self.path.with_file_name(name) }
+    }
+
+    pub(super) fn open(&self) -> io::Result<File> {
+        self.open_with(OFlags::RDONLY, 0)
+    }
+
+    pub(super) fn open_or_create(&self, mode: u32) -> io::Result<File> {
+        self.open_with(OFlags::WRONLY | OFlags::CREATE, mode)
+    }
+
+    pub(super) fn create_new(&self, mode: u32) -> io::Result<File> {
+        self.open_with(OFlags::RDWR | OFlags::APPEND | OFlags::CREATE | OFlags::EXCL, mode)
+    }
+
+    fn open_with(&self, flags: OFlags, mode: u32) -> io::Result<File> {
+        Ok(fs::openat(&self.folder, &self.name, flags | FILE, mode_of(mode))?.into())
+    }
+
+    pub(super) fn remove(&self) -> io::Result<()> {
+        Ok(fs::unlinkat(&self.folder, &self.name, AtFlags::empty())?)
+    }
+
+    pub(super) fn remove_folder(&self) -> io::Result<()> {
+        Ok(fs::unlinkat(&self.folder, &self.name, AtFlags::REMOVEDIR)?)
+    }
+
+    pub(super) fn rename_to(&self, to: &Self) -> io::Result<()> {
+        Ok(fs::renameat(&self.folder, &self.name, &to.folder, &to.name)?)
+    }
+
+    pub(super) fn link_to(&self, to: &Self) -> io::Result<()> {
+        Ok(fs::linkat(&self.folder, &self.name, &to.folder, &to.name, AtFlags::empty())?)
+    }
+
+    #[cfg(feature = "control")]
+    pub(super) fn create_folder(&self, mode: u32) -> io::Result<()> {
+        Ok(fs::mkdirat(&self.folder, &self.name, mode_of(mode))?)
+    }
+
+    #[cfg(feature = "control")]
+    pub(super) fn set_group(&self, group: u32) -> io::Result<()> {
+        let group = Some(fs::Gid::from_raw(group));
+        Ok(fs::chownat(&self.folder, &self.name, None, group, AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    /// Sets the mode of a socket or a folder, and refuses a link.
+    pub(super) fn set_mode(&self, mode: u32) -> io::Result<()> {
+        if is_link(&self.stat()?) {
+            return Err(Errno::LOOP.into());
+        }
+        // Linux's `fchmodat` always follows a link, and `fchmod` takes no socket's file. `/proc` names the open file itself.
+        #[cfg(target_os = "linux")]
+        {
+            use std::os::fd::AsRawFd as _;
+
+            let file = fs::openat(&self.folder, &self.name, HANDLE | OFlags::NOFOLLOW, Mode::empty())?;
+            match fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode_of(mode)) {
+                Err(Errno::NOENT) => {} // `/proc` is not mounted
+                changed => return Ok(changed?),
+            }
+        }
+        Ok(fs::chmodat(&self.folder, &self.name, mode_of(mode), AtFlags::empty())?)
+    }
+
+    /// Creates `draft` with this file's mode, owner, group and extended attributes, as far as this user may set them.
+    /// If there is no such file, the draft gets `mode`.
+    pub(super) fn create_successor(&self, draft: &Self, mode: u32) -> io::Result<File> {
+        use std::os::unix::fs::fchown;
+
+        let Some(old) = self.stat().ok().filter(|old| !is_link(old)) else { return draft.create_new(mode) };
+        let file = draft.create_new(0o600)?;
+        // Apart, since a member of the group may set it, but only root may set the owner.
+        let _ = fchown(&file, None, Some(old.st_gid));
+        let _ = fchown(&file, Some(old.st_uid), None);
+        #[cfg(target_os = "linux")]
+        if FileType::from_raw_mode(old.st_mode) == FileType::RegularFile
+            && let Ok(old) = self.open()
+        {
+            copy_attributes(&old, &file);
+        }
+        // Last, because a new owner clears the set-id bits.
+        if let Err(error) = fs::fchmod(&file, Mode::from_raw_mode(old.st_mode)) {
+            let _ = draft.remove(); // the caller gets the original error
+            return Err(error.into());
+        }
+        Ok(file)
+    }
+
+    fn stat(&self) -> io::Result<Stat> {
+        Ok(fs::statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+}
+
+impl Walk {
+    fn begin(path: &Path) -> io::Result<Self> {
+        // An absolute path must work even if this user may not enter the working directory.
+        let first = if path.is_absolute() { "/" } else { "." };
+        let folder = fs::openat(CWD, first, FOLDER, Mode::empty())?;
+        Ok(Self { folder, path: PathBuf::new(), links: 0, creates_folders: false })
+    }
+
+    fn end_at(self, name: OsString) -> Place {
+        Place { folder: Arc::new(self.folder), path: self.path.join(&name), name }
+    }
+
+    /// Enters the folder that has the last name of `path`, and returns that name.
+    fn enter_parent(&mut self, path: &Path) -> io::Result<OsString> {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(Errno::ISDIR.into());
+        };
+        self.enter(parent)?;
+        Ok(name.into())
+    }
+
+    fn enter(&mut self, path: &Path) -> io::Result<()> {
+        for component in path.components().filter(|component| *component != Component::CurDir) {
+            let name = component.as_os_str();
+            match self.link_target(name)? {
+                // The text of a link such as `/proc/PID/root` does not say where it leads. Only the kernel makes those.
+                Some(_) if is_in_proc(&self.folder) => self.open_folder(name, FOLDER)?,
+                Some(target) => self.enter(&target)?,
+                None => self.open_folder(name, FOLDER | OFlags::NOFOLLOW)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn open_folder(&mut self, name: &OsStr, flags: OFlags) -> io::Result<()> {
+        let mut opened = fs::openat(&self.folder, name, flags, Mode::empty());
+        if self.creates_folders && matches!(opened, Err(Errno::NOENT)) {
+            match fs::mkdirat(&self.folder, name, mode_of(0o777)) {
+                Ok(()) | Err(Errno::EXIST) => opened = fs::openat(&self.folder, name, flags, Mode::empty()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.folder = opened?;
+        self.path.push(name);
+        Ok(())
+    }
+
+    /// Reads a link that may be followed. `None` if `name` is missing or no link.
+    fn link_target(&mut self, name: &OsStr) -> io::Result<Option<PathBuf>> {
+        let Some((owner, target)) = read_link(&self.folder, name)? else { return Ok(None) };
+        let me = geteuid().as_raw();
+        if owner != 0 && owner != me {
+            let link = shown::path(&self.path.join(name));
+            let text = format!(
+                "{link} is a symbolic link of user {owner}, and only links of root and of this process's user are \
+                 followed; remove it, or if you trust it, run: chown -h {me} {link}"
+            );
+            return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+        }
+        self.links += 1;
+        if self.links > LINKS_MAX {
+            return Err(Errno::LOOP.into());
+        }
+        Ok(Some(target))
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn is_in_proc(folder: &OwnedFd) -> bool {
+    fs::fstatfs(folder).is_ok_and(|system| system.f_type == fs::PROC_SUPER_MAGIC)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_in_proc(_: &OwnedFd) -> bool {
+    false
+}
+
+/// Returns the owner and the target of a link. Both come from one open file, so that nobody can swap the link in between.
+#[cfg(target_os = "linux")]
+fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)>> {
+    let file = match fs::openat(folder, name, HANDLE | OFlags::NOFOLLOW, Mode::empty()) {
+        Err(Errno::NOENT) => return Ok(None),
+        opened => opened?,
+    };
+    let stat = fs::fstat(&file)?;
+    if !is_link(&stat) {
+        return Ok(None);
+    }
+    let target = fs::readlinkat(&file, "", Vec::new())?;
+    Ok(Some((stat.st_uid, OsStr::from_bytes(target.as_bytes()).into())))
+}
+
+/// Returns the owner and the target of a link.
+#[cfg(not(target_os = "linux"))]
+fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)>> {
+    let stat = match fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => return Ok(None),
+        stat => stat?,
+    };
+    if !is_link(&stat) {
+        return Ok(None);
+    }
+    let target = fs::readlinkat(folder, name, Vec::new())?;
+    Ok(Some((stat.st_uid, OsStr::from_bytes(target.as_bytes()).into())))
+}
+
+fn is_link(stat: &Stat) -> bool {
+    FileType::from_raw_mode(stat.st_mode) == FileType::Symlink
+}
+
+#[allow(clippy::unnecessary_cast, clippy::cast_possible_truncation, reason = "macOS has modes of 16 bits")]
+fn mode_of(bits: u32) -> Mode {
+    Mode::from_raw_mode(bits as fs::RawMode)
+}
+
+/// Copies the extended attributes that this user may set. Access control lists and security labels are among them.
+#[cfg(target_os = "linux")]
+fn copy_attributes(from: &File, to: &File) {
+    use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fremovexattr, fsetxattr};
+
+    /// Linux's limit for the list of names, and for a value.
+    const LEN_MAX: usize = 64 * 1024;
+    let _ = fremovexattr(to, "system.posix_acl_access"); // the directory's default, which the old file may lack
+    let mut names = vec![0_u8; LEN_MAX];
+    let mut value = vec![0_u8; LEN_MAX];
+    let names_len = flistxattr(from, &mut names[..]).unwrap_or(0);
+    for name in names[..names_len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+        if let Ok(len) = fgetxattr(from, name, &mut value[..]) {
+            let _ = fsetxattr(to, name, &value[..len], XattrFlags::empty());
+        }
+    }
+}
