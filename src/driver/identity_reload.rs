@@ -34,8 +34,11 @@ pub(super) struct Renewals {
     lists: Vec<ListStats>,
     /// A list that revokes this node's own certificate, kept so that it is reported once.
     refused: Option<Bytes>,
-    /// The serial number of the node's certificate, if a list or an issuer has said that it is revoked.
+    /// The serial number of the node's certificate, if a list has revoked it.
     revoked: Option<String>,
+    /// The serial number of the node's certificate, while an issuer calls it revoked without proof and none contradicts it.
+    #[cfg(any(feature = "authority", feature = "control"))]
+    pub(super) called_revoked: Option<String>,
 }
 
 impl Renewals {
@@ -96,12 +99,13 @@ impl Driver {
         applied
     }
 
-    /// Whether the certificate in use is known to be revoked.
+    /// Whether the certificate in use is revoked, by a list or by the word of an issuer.
     #[cfg(any(feature = "authority", feature = "control"))]
     pub(crate) fn is_revoked(&self) -> bool {
         let settings = lock(&self.settings);
         let in_use = settings.identity.as_ref().map(Identity::serial);
-        in_use.is_some() && in_use == settings.renewals.revoked.as_deref()
+        let Renewals { revoked, called_revoked, .. } = &settings.renewals;
+        in_use.is_some() && (in_use == revoked.as_deref() || in_use == called_revoked.as_deref())
     }
 
     /// Validates a new identity and puts it in use.

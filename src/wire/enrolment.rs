@@ -45,6 +45,7 @@ pub(crate) struct EnrolAnswer {
     pub(crate) seeds: Vec<SocketAddr>,
     /// Only for a token. The client keeps the roots that its token pins.
     pub(crate) roots: Vec<Bytes>,
+    /// All revocation lists for a token, and as the proof of a revocation. A renewal has only the issuer's own.
     pub(crate) lists: Vec<Bytes>,
     /// Only for a token, and only if the issuer's node has roles on.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,6 +5,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use rcgen::{CertificateRevocationListParams, KeyIdMethod, KeyPair, RevokedCertParams, date_time_ymd};
+
 use crate::support::{
     agents::{Agent, Desk},
     ports::reserved_udp_port,
@@ -135,6 +137,104 @@ async fn a_revoked_node_of_a_group_restarts_under_a_new_id_once_it_has_a_later_t
     let new_id = id_of(&desk, "pod");
     assert!(new_id != old_id && !pod.process.has_ended());
     until("it is a member", || is_alive(&desk, &issuer, &new_id)).await;
+}
+
+#[tokio::test]
+async fn a_revoked_node_of_a_group_stays_out_with_every_token_from_before_its_revocation() {
+    let desk = office();
+    let issuer = desk.issuer("fra", &[], "").await;
+    desk.line("token --group pods --out token", 0);
+    desk.joiner("pod", "token");
+    let _pod = start(&desk, "pod").await;
+    let old_id = id_of(&desk, "pod");
+    desk.line("token --group pods --out token", 0);
+    let said = desk.line(&format!("node revoke {old_id}"), 0);
+    assert!(said.contains("phalanx token revoke pods") && !said.contains("and its tokens"), "{said}");
+    desk.publish_at(&issuer);
+    until("it refrains", || desk.log("pod").contains("was revoked after it was made")).await;
+    assert_eq!(id_of(&desk, "pod"), old_id);
+
+    desk.line("token --group pods --out token", 0);
+    until("a later token admits it", || desk.log("pod").matches("the node serves").count() == 2).await;
+    assert_ne!(id_of(&desk, "pod"), old_id);
+}
+
+/// A revocation list that names a certificate, and that the issuer in the directory `issuer` has signed instead of the root.
+fn list_of_issuer(desk: &Desk, issuer: &str, serial: &str) -> String {
+    let key = KeyPair::from_pem(&desk.read(&format!("{issuer}/issuer.key"))).unwrap();
+    let signer = rcgen::Issuer::from_ca_cert_pem(&desk.read(&format!("{issuer}/issuer.pem")), key).unwrap();
+    let revoked = RevokedCertParams {
+        serial_number: u128::from_str_radix(serial, 16).unwrap().to_be_bytes().to_vec().into(),
+        revocation_time: date_time_ymd(2020, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let list = CertificateRevocationListParams {
+        this_update: date_time_ymd(2020, 1, 1),
+        next_update: date_time_ymd(2120, 1, 1),
+        crl_number: u64::MAX.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![revoked],
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    list.signed_by(&signer).unwrap().pem().unwrap()
+}
+
+#[tokio::test]
+async fn an_issuer_that_calls_a_node_revoked_without_the_roots_list_does_not_stop_its_renewal_at_another() {
+    let desk = office();
+    let _fra = desk.issuer("fra", &[], "lifetime = '12s'").await;
+    create_issuer(&desk, "lon", &format!("--seed {}", reserved_udp_port())); // it meets nobody
+    desk.line("token lb-1 --issuer fra --out token", 0);
+    desk.joiner("lb-1", "token");
+    desk.line("enrol --token-file token --out lb-1/state/tls", 0);
+    fs::remove_file(desk.path("token")).unwrap(); // only a renewal may bring the next certificate
+    let first = desk.identity("lb-1/state/tls");
+    desk.append("lon/crl.pem", &list_of_issuer(&desk, "fra", first.serial()));
+    let _lon = start(&desk, "lon").await;
+    until("the second issuer serves", || desk.log("lon").contains("the issuer serves")).await;
+
+    let _node = start(&desk, "lb-1").await;
+    until("it has renewed", || desk.identity("lb-1/state/tls").serial() != first.serial()).await;
+}
+
+#[tokio::test]
+async fn an_issuer_that_requires_lists_starts_and_enrols_with_the_roots_list_alone() {
+    let desk = office();
+    create_issuer(&desk, "fra", "");
+    desk.add_settings("fra", "tls.crl-required = true");
+    assert!(desk.line("crl publish --out fra/crl.pem", 0).contains("--with-issuers"));
+    let issuer = start(&desk, "fra").await;
+    desk.line("token lb-1 --out token", 0);
+    desk.joiner("lb-1", "token");
+    desk.add_settings("lb-1", "tls.crl-required = true");
+    let mut node = start(&desk, "lb-1").await;
+    until("it is a member", || is_alive(&desk, &issuer, "lb-1")).await;
+    desk.line("crl publish --with-issuers --out fra/crl.pem", 0);
+    desk.ok(&issuer, &["reload"]);
+
+    node.kill();
+    desk.line("crl publish --out lb-1/state/tls/crl.pem", 0);
+    assert!(desk.line("doctor --config lb-1/agent.toml", 1).contains("--with-issuers"));
+}
+
+#[tokio::test]
+async fn a_node_that_requires_lists_renews_at_a_later_issuer_and_starts_again() {
+    let desk = office();
+    let old = desk.issuer("old", &[], "lifetime = '12s'").await;
+    desk.line("token lb-1 --out token", 0);
+    desk.joiner("lb-1", "token");
+    desk.add_settings("lb-1", "tls.crl-required = true");
+    let mut node = start(&desk, "lb-1").await;
+    // It outlasts the old one, so nodes prefer it.
+    create_issuer(&desk, "new", &format!("--days 500 --seed {}", old.address));
+    let new = start(&desk, "new").await;
+    let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+    until("it has a certificate of the new one", || desk.identity("lb-1/state/tls").not_after() > tomorrow)
+        .await;
+    node.kill();
+    let _node = desk.start_in("lb-1", &[], &node.address).await;
+    until("it is a member", || is_alive(&desk, &new, "lb-1")).await;
 }
 
 #[tokio::test]

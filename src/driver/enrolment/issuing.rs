@@ -15,9 +15,10 @@ use crate::{
     Error, Issuer, NodeStatus, Roles,
     driver::{Driver, running::Running},
     identity::{
-        InForce, Trust,
+        InForce, ListOutcome, Trust,
         enrolment::{
             decision::{Denied, Granted},
+            issuer_check::lists_by,
             uses::TokenUses,
         },
     },
@@ -60,10 +61,11 @@ impl Driver {
         // From now on the node passes the issuer's empty list to peers that require one.
         self.learn(vec![issuer.certificate().clone()]);
         let in_force = run.crypto.in_force.clone();
-        let credentials = run.crypto.in_force.get();
-        if credentials.identity.lists().is_empty() {
+        if in_force.get().identity.lists().is_empty() {
             return Err(unfit("its node has no revocation list".into(), "set tls.crl"));
         }
+        self.add_own_list(&run, &issuer)?;
+        let credentials = run.crypto.in_force.get();
         let key = issuer.server_key(credentials.identity.roots())?;
         let name = &issuer.info().name;
         let remedy = format!(
@@ -96,6 +98,18 @@ impl Driver {
         });
         Ok(())
     }
+
+    /// Puts the issuer's empty list in force, if `tls.crl` was published without it.
+    fn add_own_list(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
+        let list = issuer.empty_list()?;
+        let mut settings = lock(&self.settings);
+        let Some(current) = &settings.identity else { return Ok(()) };
+        if let ListOutcome::News(identity) = current.with_list_of_peer(&list, &[]) {
+            run.trust(&identity, settings.policy)?;
+            settings.set_identity(*identity);
+        }
+        Ok(())
+    }
 }
 
 impl Issuing {
@@ -108,7 +122,11 @@ impl Issuing {
         let credentials = Arc::clone(&self.in_force.get());
         let Granted { chain, node, token } = match self.decide(&credentials.trust, chain, request) {
             Ok(granted) => granted,
-            Err(denied) => return self.refuse(remote, request, denied),
+            Err(denied) => {
+                let lists =
+                    if denied.is_revocation() { credentials.identity.list_ders() } else { Vec::new() };
+                return EnrolAnswer { lists, ..self.refuse(remote, request, denied) };
+            }
         };
         let bytes =
             |ders: &[CertificateDer<'_>]| ders.iter().map(|der| Bytes::copy_from_slice(der)).collect();
@@ -117,13 +135,14 @@ impl Issuing {
         if let Some(token_serial) = token {
             tracing::info!(%node, token_serial, %remote, "a token has enrolled a node");
             answer.roots = bytes(credentials.identity.roots());
-            answer.lists = credentials.identity.lists().into_iter().map(|list| list.der).collect();
+            answer.lists = credentials.identity.list_ders();
             answer.roles = self.roles();
             self.awaited.add(node, chain);
         } else if request.is_trial {
             answer.chain.remove(0); // no certificate leaves without a line in the log
         } else {
             tracing::info!(%node, %remote, "a node's certificate was renewed");
+            answer.lists = lists_by(self.issuer.certificate(), &credentials.identity.list_ders());
         }
         answer
     }

@@ -33,6 +33,7 @@ use crate::{
         FilePaths, Policy,
         enrolment::{
             contacts::Contacts,
+            decision::REVOKED,
             issuer::TAG,
             newcomer::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
         },
@@ -153,7 +154,9 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
         may_be_recorded |= misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
         let is_temporary =
             misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
-        let is_final = misses.iter().any(|(_, miss)| matches!(miss, Miss::Refused(_) | Miss::Unusable(_)));
+        let is_final = misses
+            .iter()
+            .any(|(_, miss)| matches!(miss, Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)));
         if is_final || !is_temporary || begun.elapsed() + pause > PATIENCE {
             if !may_be_recorded {
                 made.undo();
@@ -294,7 +297,7 @@ fn jittered(pause: Duration) -> Duration {
 fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
     misses.sort_by_key(|(_, miss)| match miss {
         Miss::Unusable(_) => 0,
-        Miss::Refused(_) => 1,
+        Miss::Refused(_) | Miss::Revoked(_) => 1,
         Miss::Lost(_) => 2,
         Miss::Stranger(_) => 3,
         Miss::Unavailable(_) => 4,
@@ -305,6 +308,7 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
         let (reason, then) = match miss {
             Miss::Unusable(error) => return error,
             Miss::Refused(reason) => (format!("{reason} (says the issuer at {address})"), remedy_if_refused),
+            Miss::Revoked(_) => (format!("{REVOKED} (says the issuer at {address})"), remedy_if_refused),
             Miss::Lost(reason) => (
                 format!("the issuer at {address} gave no certificate: {reason}"),
                 "try again; the key is kept for that",

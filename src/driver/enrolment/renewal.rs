@@ -88,7 +88,10 @@ impl Schedule {
         if can_replace && (left == Some(Duration::ZERO) || driver.why_useless(&identity).is_some()) {
             return self.replace(driver, &identity).await;
         }
-        if driver.enrolment.is_doubted.load(SeqCst) && !driver.is_revoked() {
+        // A claim without proof may be a thief's, so the node asks until it is proved or withdrawn.
+        let is_called_revoked =
+            lock(&driver.settings).renewals.called_revoked.as_deref() == Some(identity.serial());
+        if is_called_revoked || driver.enrolment.is_doubted.load(SeqCst) && !driver.is_revoked() {
             let now = clock::monotonic();
             if now < self.next_trial {
                 return (self.next_trial - now).min(left.unwrap_or(TRIAL_GAP));
@@ -175,8 +178,12 @@ impl Driver {
         let issuers = self.learn_contacts(&[]).issuers;
         let patience = STRAGGLERS.min(identity.lifetime() / 20);
         let round = ask_all(&Arc::new(identity.applicant()), &issuers, request, patience).await;
-        if round.says_revoked() {
-            lock(&self.settings).note_revoked(identity);
+        let mut settings = lock(&self.settings);
+        if round.proof.is_some() {
+            settings.note_revoked(identity);
+            settings.renewals.called_revoked = None;
+        } else {
+            settings.renewals.called_revoked = round.says_revoked().then(|| identity.serial().into());
         }
         round
     }
@@ -225,7 +232,12 @@ impl Driver {
     fn take_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
         let given = lock(&self.settings).given.clone().ok_or(Error::NotRunning)?;
         let policy = lock(&self.settings).policy;
-        let renewed = given.with_chain(&answer.chain)?;
+        let mut renewed = given.with_chain(&answer.chain)?;
+        if policy.crl_required {
+            // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
+            let in_force = self.identity().map(|identity| identity.list_ders()).unwrap_or_default();
+            renewed = renewed.with_issuers_list(&[answer.lists.clone(), in_force].concat())?;
+        }
         // With the lists in the files alone, as the next start will have them.
         renewed.check_usable(policy, clock::wall_now())?;
         self.apply_identity(renewed.clone())?;
@@ -245,6 +257,12 @@ impl Driver {
             && in_use.is_some_and(|in_use| in_use.serial() == renewed.serial())
             && let Some(cert) = &tls.cert
         {
+            // The list comes first: with `crl-required`, a certificate without it would fail the next start.
+            if let Some(crl) = &tls.crl
+                && tls.crl_required
+            {
+                renewed.write_issuers_list(crl)?;
+            }
             renewed.write_chain(cert, [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref))?;
         }
         *lock(&self.enrolment.unsaved) = None;
@@ -257,6 +275,9 @@ impl Driver {
         let files = if config.identity.is_none() { config.tls.files() } else { None };
         let files = files.ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
         let newcomer = Newcomer::replacing(old, config.read_token()?, files, clock::wall_now())?;
+        if let Some(proof) = &round.proof {
+            newcomer.check_readmitted(proof)?; // before a use of the token is spent
+        }
         let mut issuers = newcomer.issuers().to_vec();
         if newcomer.token().info().is_group {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());

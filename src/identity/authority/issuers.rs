@@ -184,6 +184,13 @@ impl Authority {
     }
 }
 
+impl Issuer {
+    /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at the authority replaces it.
+    pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
+        Ok(Revocations::sign_numbered(&self.signer(), 1, Vec::new())?.list.to_vec())
+    }
+}
+
 /// Tokens.
 impl Authority {
     /// Makes a token, with which a host gets its first certificate from an issuer.
@@ -207,6 +214,7 @@ impl Authority {
             marks.push(("issuer", issuers[0].serial.clone()));
         } else {
             self.refuse_group_demotion(terms.name(), terms.grants())?;
+            since = self.after_recent_revocations(since);
         }
         marks.push(("since", since.to_string()));
         let end = now.checked_add(terms.lifetime()).unwrap_or(self.current.not_after);
@@ -223,6 +231,20 @@ impl Authority {
         let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
         self.ledger().add_other(TOKENS, serial, OtherRecord { pem: pem::certificates_pem([&der]), der });
         Ok(token)
+    }
+
+    /// Dates a group's token after the revocations of this very second, so that it readmits their hosts. The lists name
+    /// nodes by hashes, so the entries of one group cannot be told from the others.
+    fn after_recent_revocations(&self, now: i64) -> i64 {
+        // A revocation is ahead of the clock if it followed such a token. One that is far ahead had a wrong clock.
+        let recent = now..now + 60;
+        let mut since = now;
+        for root in self.roots() {
+            let revocations = root.revocations();
+            let dates = revocations.revoked.iter().map(|(_, at)| *at).filter(|at| recent.contains(at));
+            since = dates.map(|at| at + 1).fold(since, i64::max);
+        }
+        since
     }
 
     /// The issuers for a new token, never none. A token for one node is valid only at the first.
@@ -297,6 +319,9 @@ impl Authority {
 
     /// Revokes every certificate that issuers have made or will make for an id, from the tokens that exist now. A new
     /// token for the id works. Unlike [`Authority::revoke_node`], this needs no record, and so notices no misspelt id.
+    ///
+    /// A group's token still enrols a new key, which gets a new id. The revoked host refrains from that, but a thief of its
+    /// token does not: see [`Authority::revoke_token`].
     ///
     /// # Errors
     /// [`Error::Identity`] if the list cannot be signed.

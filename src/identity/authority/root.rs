@@ -206,8 +206,16 @@ impl Revocations {
         previous: u64,
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
+        let number = previous.saturating_add(1).max(seconds(clock::wall_now()).unsigned_abs());
+        Self::sign_numbered(signer, number, revoked)
+    }
+
+    pub(super) fn sign_numbered(
+        signer: &NamedSigner<'_>,
+        number: u64,
+        revoked: Vec<(Vec<u8>, i64)>,
+    ) -> Result<Self, Error> {
         let now = clock::wall_now();
-        let number = previous.saturating_add(1).max(seconds(now).unsigned_abs());
         let mut revoked_certs = Vec::with_capacity(revoked.len());
         for (serial, at) in &revoked {
             revoked_certs.push(RevokedCertParams {

@@ -48,6 +48,13 @@ pub(crate) enum Denied {
     Failed(String),
 }
 
+impl Denied {
+    /// Whether the client will read the refusal as a revocation, which the answer must then prove.
+    pub(crate) fn is_revocation(&self) -> bool {
+        matches!(self, Self::Final(reason) if reason == REVOKED)
+    }
+}
+
 impl From<Error> for Denied {
     fn from(error: Error) -> Self {
         Self::Failed(error.to_string())

@@ -1,6 +1,6 @@
 //! Recognises an issuer of this cluster by its chain. TLS runs this before the client shows its own certificate.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 use rustls::{
@@ -12,6 +12,7 @@ use super::{issuer::split_name, token::pin_of};
 use crate::{
     Identity,
     identity::{
+        ListOutcome, RevocationList,
         authorities::has_issued,
         trust::{Policy, Role, Trust},
         x509,
@@ -62,6 +63,28 @@ impl Applicant {
             format!("its certificate is refused: {reason}")
         })
     }
+
+    /// Returns the lists among `offered` that a root has signed, if they revoke the node. A token has no roots to check them.
+    pub(crate) fn proof_of_revocation(&self, offered: &[Bytes], now: SystemTime) -> Option<Vec<Bytes>> {
+        let ExpectedRoots::Of(identity) = &self.roots else { return None };
+        let lists: Vec<_> = identity.roots().iter().flat_map(|root| lists_by(root, offered)).collect();
+        let mut informed = identity.clone();
+        for list in &lists {
+            if let ListOutcome::News(newer) = informed.with_list_of_peer(list, &[]) {
+                informed = *newer;
+            }
+        }
+        informed.is_revoked(now).then_some(lists)
+    }
+}
+
+/// The revocation lists among `lists` that an authority has signed.
+pub(crate) fn lists_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<Bytes> {
+    let Ok(authority) = x509::facts(authority) else { return Vec::new() };
+    let is_by_it = |der: &&Bytes| {
+        RevocationList::read(&der[..].into(), &[], "revocation list").is_ok_and(|list| list.is_by(&authority))
+    };
+    lists.iter().filter(is_by_it).cloned().collect()
 }
 
 /// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer could wrap the key in

@@ -20,12 +20,13 @@ use super::{
 use crate::{
     Error, Identity, NodeId,
     identity::{
-        Labels,
+        Labels, RevocationList,
         authorities::roots,
-        authority::make::{new_key, read_key_pair, refused},
+        authority::make::{new_key, read_key_pair, refused, seconds},
         bundle::{FilePaths, Files},
         file::{self, PEM_LEN_MAX, fault, named},
         key::Key,
+        marks::Enrolled,
         pem,
         spiffe::SpiffeName,
         trust::Policy,
@@ -179,6 +180,22 @@ impl Newcomer {
         Ok(request.map_err(refused("make the request"))?.der().to_vec().into())
     }
 
+    /// Refuses a group's token that is no younger than the revocation of the host's present id. An issuer cannot do that,
+    /// since a new key has a new id.
+    pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
+        let Some((_, facts)) = held(&self.files.cert)? else { return Ok(()) };
+        let Some(old) = facts.marks.enrolled().filter(|_| is_of_its_group(&self.token, &facts)) else {
+            return Ok(());
+        };
+        let info = self.token.info();
+        let again = Enrolled { node: old.node, token: &info.serial, since: seconds(info.since) };
+        let mut lists = lists.iter().filter_map(|der| RevocationList::read(&der[..].into(), &[], "").ok());
+        if lists.any(|list| list.revokes_enrolled(again)) {
+            return Err(fault("token", format!("{} was revoked after it was made", old.node), NEW_TOKEN));
+        }
+        Ok(())
+    }
+
     pub(crate) fn store_key(&self) -> Result<Made, Error> {
         let path = pending_path(&self.files.key);
         let missing = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
@@ -192,7 +209,7 @@ impl Newcomer {
         }
     }
 
-    /// Checks an issuer's answer, and writes the node's files. A CA file or revocation list that exists stays as it is.
+    /// Checks an issuer's answer, and writes the node's files. A CA file or revocation list that exists is kept.
     pub(crate) fn complete(
         &self,
         answer: &Enrolment<'_>,
@@ -208,6 +225,7 @@ impl Newcomer {
         let lists: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
         let with_lists = identity.clone().with_lists(&lists, "the issuer's revocation lists")?;
         with_lists.check_usable(policy, now)?;
+        self.check_readmitted(&with_lists.list_ders())?;
         if existing.is_none() {
             file::write(ca, "CA file", pem::certificates_pem(identity.roots()), false)?;
         }
@@ -229,6 +247,11 @@ impl Newcomer {
                 pem::lists_pem(lists.iter().map(|list| &list.der[..])),
                 false,
             )?;
+        }
+        if let Some(crl) = crl
+            && policy.crl_required
+        {
+            with_lists.write_issuers_list(crl)?;
         }
         let addresses = Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied());
         Contacts { roles: answer.roles.cloned(), ..addresses }.write_beside(cert)?;

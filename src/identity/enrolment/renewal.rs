@@ -1,4 +1,5 @@
 //! Renews an enrolled node's identity. It keeps its key and its roots, so only the certificate's file changes.
+//! A node with `tls.crl-required` also saves the revocation list of an issuer that is new to it.
 
 use std::{
     path::Path,
@@ -11,7 +12,7 @@ use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 
 use super::{
     issuer::IssuerInfo,
-    issuer_check::{Applicant, ExpectedRoots},
+    issuer_check::{Applicant, ExpectedRoots, lists_by},
 };
 use crate::{
     Error, Identity,
@@ -20,6 +21,7 @@ use crate::{
         file::{self, fault, named},
         pem, x509,
     },
+    util::files,
 };
 
 /// The end of the issuer that has signed a chain, without verifying it.
@@ -28,6 +30,39 @@ pub(crate) fn issuers_end(chain: &[Bytes]) -> Option<SystemTime> {
 }
 
 impl Identity {
+    /// The revocation lists of known authorities, in DER.
+    pub(crate) fn list_ders(&self) -> Vec<Bytes> {
+        self.lists().into_iter().map(|list| list.der).collect()
+    }
+
+    /// The revocation lists among `lists` that the certificate's issuer has signed.
+    fn issuers_lists(&self, lists: &[Bytes]) -> Vec<Bytes> {
+        self.chain().get(1).map(|issuer| lists_by(issuer, lists)).unwrap_or_default()
+    }
+
+    /// Adds the revocation list of the certificate's issuer from `offered`, unless the identity has one.
+    pub(crate) fn with_issuers_list(self, offered: &[Bytes]) -> Result<Self, Error> {
+        if !self.issuers_lists(&self.list_ders()).is_empty() {
+            return Ok(self);
+        }
+        let lists: Vec<_> = self.issuers_lists(offered).iter().map(|der| der.to_vec().into()).collect();
+        self.with_lists(&lists, "the issuer's revocation list")
+    }
+
+    /// Adds the revocation list of the certificate's issuer to a file, unless that has one.
+    pub(crate) fn write_issuers_list(&self, crl: &Path) -> Result<(), Error> {
+        const WHAT: &str = "revocation list";
+
+        let text = files::read(crl).map_err(|source| Error::file("read", crl, source, "check tls.crl"))?;
+        let saved = pem::revocation_lists(&text, &named(WHAT, crl))?;
+        let saved: Vec<_> = saved.iter().map(|der| Bytes::copy_from_slice(der)).collect();
+        if !self.issuers_lists(&saved).is_empty() {
+            return Ok(());
+        }
+        let added = self.issuers_lists(&self.list_ders());
+        file::write(crl, WHAT, pem::lists_pem(saved.iter().chain(&added).map(|der| &der[..])), false)
+    }
+
     /// The time to renew: between half and two thirds of the certificate's validity, as `chance` picks. A certificate that
     /// ends with its issuer is counted from `received`, or it would be renewed without pause.
     pub(crate) fn renewal_time(&self, received: Option<SystemTime>, chance: u16) -> SystemTime {

@@ -11,14 +11,16 @@ use rustls::pki_types::CertificateDer;
 
 use super::{
     decision::Denied,
-    newcomer::{Enrolment, Newcomer},
+    newcomer::{Enrolment, Newcomer, OldCertificate},
     uses::TokenUses,
 };
 use crate::{
     Authority, Grants, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
     identity::{
         FilePaths, Policy, Role, Signer, Trust,
-        authority::make::{DAY, key_pair},
+        authority::make::{DAY, key_pair, new_key, of_leaf, parameters},
+        crl::entry_of_node,
+        marks::SubjectMarks,
         x509::{self, unix_time},
     },
     util::{clock::wall_now, shown},
@@ -105,7 +107,7 @@ impl Office {
         let (roots, lists) =
             (bytes(member.roots()), member.lists().into_iter().map(|list| list.der).collect::<Vec<_>>());
         let answer = Enrolment { chain: &chain, roots: &roots, lists: &lists, seeds: &[], roles: None };
-        Ok(newcomer.complete(&answer, Policy::default(), wall_now()).unwrap())
+        newcomer.complete(&answer, Policy::default(), wall_now()).map_err(|it| it.to_string())
     }
 
     fn operator(&self) -> (Token, Identity) {
@@ -257,6 +259,36 @@ fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
 }
 
 #[test]
+fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a_second() {
+    let office = Office::new();
+    let node = office.enrol(0, &office.group_token(5), "a").unwrap();
+    let earlier = office.group_token(5);
+    office.authority.revoke_node(&node.node_id().unwrap()).unwrap();
+    let later = office.group_token(5);
+    let lists = office.member().list_ders();
+    let check = |token| {
+        let newcomer =
+            Newcomer::replacing(OldCertificate::Revoked, token, files(&office.dir.join("a")), wall_now());
+        newcomer.unwrap().check_readmitted(&lists)
+    };
+    assert!(check(earlier).unwrap_err().to_string().contains("was revoked after it was made"));
+    check(later).unwrap();
+}
+
+#[test]
+fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
+    let office = Office::new();
+    let [bad, good] = ["a", "b"].map(|name| office.enrol(0, &office.token(name), name).unwrap());
+    office.authority.revoke_node(&id("a")).unwrap();
+    let other = Office::new();
+    other.authority.revoke_id(&id("b")).unwrap();
+    let lists = [office.member().list_ders(), other.member().list_ders()].concat();
+    assert!(bad.applicant().proof_of_revocation(&lists, wall_now()).is_some());
+    assert!(bad.applicant().proof_of_revocation(&[], wall_now()).is_none());
+    assert!(good.applicant().proof_of_revocation(&lists, wall_now()).is_none());
+}
+
+#[test]
 fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with_it() {
     let office = Office::new();
     let token = office.group_token(5);
@@ -276,6 +308,48 @@ fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
     office.authority.revoke_issuer(&office.issuers[0].info().serial).unwrap();
     assert!(!office.admits(&node) && office.admits(&moved));
     refused(office.renew(1, &node, Duration::ZERO), "it was revoked");
+}
+
+#[test]
+fn an_issuers_key_makes_no_token() {
+    let office = Office::new();
+    let mut params = parameters(Validity::days(1)).unwrap();
+    params.serial_number = Some(0x4f0a.into());
+    let mut subject = rcgen::DistinguishedName::new();
+    SubjectMarks::put(&mut subject, &[("group", "edge".into()), ("uses", "5".into()), ("since", "1".into())]);
+    let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
+    let params = of_leaf(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
+    let issuer = &office.issuers[0];
+    let token = issuer.signer().certify(&params, &new_key().unwrap(), &Grants::default()).unwrap();
+    refused(
+        office.ask(1, &[token, issuer.certificate().clone()], b"", wall_now()),
+        "the root did not make it",
+    );
+}
+
+#[test]
+fn an_issuers_list_revokes_no_id() {
+    let office = Office::new();
+    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let later = rcgen::date_time_ymd(2120, 1, 1);
+    let entry = rcgen::RevokedCertParams {
+        serial_number: entry_of_node("lb-4").into(),
+        revocation_time: later,
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: rcgen::date_time_ymd(2020, 1, 1),
+        next_update: later,
+        crl_number: 2.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![entry],
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    let list = list.signed_by(office.issuers[0].signer().issuer).unwrap();
+    let node = node.with_lists(&[list.der().clone()], "the list").unwrap();
+    assert!(node.lists().iter().any(|list| list.entries == 1), "the list is in force");
+    assert!(!node.is_revoked(wall_now()));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quinn::{ClientConfig, Connection, Endpoint, crypto::rustls::QuicClientConfig};
 use rustls::{
     CertificateError,
@@ -45,6 +46,9 @@ const CLOSING: Duration = Duration::from_millis(5);
 pub(crate) enum Miss {
     /// The issuer's final refusal, as a clause about the client's token or certificate.
     Refused(String),
+    /// The issuer says that the token or certificate was revoked. It has sent these revocation lists as proof, unless it
+    /// is of 0.1.2 or earlier.
+    Revoked(Vec<Bytes>),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
     Stranger(String),
     /// No connection came about.
@@ -55,27 +59,25 @@ pub(crate) enum Miss {
     Unusable(Error),
 }
 
-impl Miss {
-    pub(crate) fn is_revocation(&self) -> bool {
-        matches!(self, Self::Refused(reason) if reason == REVOKED)
-    }
-}
-
 /// The answers of several issuers, each with its address.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     pub(crate) granted: Vec<(String, EnrolAnswer)>,
     pub(crate) misses: Vec<(String, Miss)>,
+    /// The revocation lists by which a root has revoked the client's certificate, if an issuer has sent them.
+    pub(crate) proof: Option<Vec<Bytes>>,
 }
 
 impl Round {
-    /// One issuer's answer is enough, since the others may lack the list.
+    /// Whether an issuer says that the client is revoked, and no other contradicts it. A proof outweighs all other answers,
+    /// since their issuers may lack the list. A bare claim does not, since its issuer may be stolen.
     pub(crate) fn says_revoked(&self) -> bool {
-        self.misses.iter().any(|(_, miss)| miss.is_revocation())
+        let is_claimed = self.misses.iter().any(|(_, miss)| matches!(miss, Miss::Revoked(_)));
+        self.proof.is_some() || is_claimed && self.granted.is_empty()
     }
 }
 
-/// Asks all issuers at once. After the first certificate or revocation, the others have `patience` to answer.
+/// Asks all issuers at once. After the first certificate or proof of revocation, the others have `patience` to answer.
 pub(crate) async fn ask_all(
     applicant: &Arc<Applicant>,
     issuers: &[String],
@@ -97,11 +99,16 @@ pub(crate) async fn ask_all(
     let mut round = Round::default();
     let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE + REQUEST);
     while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, asking.join_next()).await {
+        if let Err(Miss::Revoked(lists)) = &answer
+            && let Some(proof) = applicant.proof_of_revocation(lists, clock::wall_now())
+        {
+            round.proof = Some(proof);
+        }
         match answer {
             Ok(answer) => round.granted.push((address, answer)),
             Err(miss) => round.misses.push((address, miss)),
         }
-        if !round.granted.is_empty() || round.says_revoked() {
+        if !round.granted.is_empty() || round.proof.is_some() {
             deadline = deadline.min(clock::monotonic() + patience);
         }
     }
@@ -208,6 +215,7 @@ async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<Enr
         codec::decode(&bytes).map_err(|_| Miss::Lost("its answer cannot be read".into()))?;
     match (answer.chain.is_empty(), answer.is_final) {
         (false, _) => Ok(answer),
+        (true, true) if answer.reason == REVOKED => Err(Miss::Revoked(answer.lists)),
         (true, true) => Err(Miss::Refused(one_line(&answer.reason))),
         // It may have failed after it had recorded the key.
         (true, false) => Err(Miss::Lost(one_line(&answer.reason))),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use phalanx::{Authority, Error, Inspected};
+use phalanx::{Authority, Error, Inspected, Standing};
 
 use crate::{
     report::{Failure, Report, dir_option, shell, utc},
@@ -69,6 +69,11 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         lists.push(serde_json::json!({
             "issuer": list.issuer, "number": number, "revoked": revoked, "this_update": utc(list.this_update),
         }));
+    }
+    if !with_issuers && authority.issuers().iter().any(|issuer| issuer.standing == Standing::Valid) {
+        report = report.line(
+            "  it lacks the issuers' lists: if nodes set tls.crl-required, publish with --with-issuers",
+        );
     }
     if authority.rotation(&phalanx::Shown::default()).is_some() {
         let line = "  a rotation is under way: give it only to nodes whose CA file has both roots";

@@ -3,7 +3,8 @@
 use std::{path::Path, time::SystemTime};
 
 use phalanx::{
-    Authority, Grants, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing, Validity,
+    Authority, Grants, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing, TokenInfo,
+    Validity,
 };
 use serde_json::{Value, json};
 
@@ -184,7 +185,12 @@ pub(crate) fn revoke(
         authority.revoke_id(id)?;
     }
     operators.store(&authority, revoking)?;
+    let group = enrolled.as_ref().and_then(|id| group_of(&authority, id));
     let report = match revoked.len() {
+        _ if group.is_some() => Report::new(format!(
+            "revoked {}: its certificates and their renewals; a new token readmits its host",
+            what.unwrap_or_default()
+        )),
         _ if enrolled.is_some() => Report::new(format!(
             "revoked {}: its certificates, their renewals and its tokens; a new token readmits the id",
             what.unwrap_or_default()
@@ -195,6 +201,7 @@ pub(crate) fn revoke(
     };
     Ok(report
         .lines(revoked.iter().map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))))
+        .lines(group.and_then(|group| open_tokens(&authority, &group, dir)))
         .warning(advice(&authority, &revoked, enrolled.as_ref()))
         .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
@@ -206,6 +213,24 @@ fn enrolled_id(authority: &Authority, what: &str, force: bool) -> Option<NodeId>
     let id = NodeId::new(what).ok()?;
     let is_enrolled = force || authority.tokens().iter().any(|token| token.may_enrol(&id));
     is_enrolled.then_some(id)
+}
+
+/// The group whose tokens can have enrolled a node.
+fn group_of(authority: &Authority, id: &NodeId) -> Option<NodeId> {
+    let token = authority.tokens().into_iter().find(|token| token.is_group && token.may_enrol(id))?;
+    Some(token.name)
+}
+
+/// Says that a group has valid tokens, which the revocation of one of its nodes does not end.
+fn open_tokens(authority: &Authority, group: &NodeId, dir: &Path) -> Option<String> {
+    let is_open = |token: &TokenInfo| token.name == *group && token.standing == Standing::Valid;
+    authority.tokens().iter().any(is_open).then(|| {
+        format!(
+            "  the tokens of {group} stay valid, and whoever has one can enrol under a new id; to end them: phalanx \
+             token revoke {group}{}",
+            dir_option(dir)
+        )
+    })
 }
 
 /// The advice after revoking certificates, or an enrolled id, with grants.
