@@ -11,6 +11,7 @@ import shutil
 import sys
 import tempfile
 import time
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -40,6 +41,8 @@ ADDRESSES = {
     "workstation": "10.0.0.1",
     "ops-fra": "10.1.0.100",
     "ops-lon": "10.2.0.100",
+    "issuer-fra": "10.1.0.101",
+    "issuer-lon": "10.2.0.101",
     **{f"lb-{n}": f"10.{1 if n <= 4 else 2}.0.{n}" for n in range(1, 9)},
     "lb-9": "10.1.0.9",
     "pod-1": "10.1.2.1",
@@ -55,12 +58,13 @@ class Deployment:
         self.old, self.new = sorted(packages.iterdir())
         self.desk, self.operator = hosts["workstation"], hosts["ops-fra"]
         self.balancers = [host for host in first_hosts if host.name.startswith("lb-")]
-        self.fleet = [self.operator, hosts["ops-lon"], *self.balancers]
+        self.fleet = [self.operator, hosts["ops-lon"], hosts["issuer-fra"], hosts["issuer-lon"], *self.balancers]
 
     def follow(self) -> None:
         self.start_haproxies()
+        self.prepare()
         clients = Clients(self.balancers)
-        self.install()
+        self.add_balancers()
         self.observe()
         self.page.follow("Drain")
         drained = time.monotonic()
@@ -71,7 +75,7 @@ class Deployment:
         expect(clients.since(0) == ALL, f"no request fails: {clients.since(0)}")
         expect(clients.since(drained) == ALL - {"web-1"}, "no request reaches the drained backend")
         print(f"ok  {len(clients.answers)} requests: none failed, and none reached web-1 after its drain", flush=True)
-        self.use_masters()
+        self.check_guards()
         pods.start_api_server(self.desk)
         self.restart_all()
         self.page.follow("Afterwards")
@@ -92,18 +96,22 @@ class Deployment:
                 config.write(self.page.text.split("```text\n")[1].split("```")[0])
         at_once(hosts, lambda host: host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy"))
 
-    def install(self) -> None:
+    def prepare(self) -> None:
         shutil.copy(self.old, self.desk.path("."))
         self.page.follow("Prepare the files")
         package.check_unconfigured(self.desk)
         for host in self.fleet:
             shutil.copytree(self.desk.path(host.name), host.path("."), dirs_exist_ok=True)
             shutil.rmtree(self.desk.path(host.name))
-        self.page.follow("Start the operators")
+        self.page.follow("Start the operators and the issuers")
+        self.page.follow("HAProxy's master socket")
+        until("the restarted balancers serve", lambda: all_use(ALL, self.balancers))
+
+    def add_balancers(self) -> None:
         self.page.follow("Add the balancers")
         self.settle("observing")
         zones = sorted(member["zone"] for member in self.operator.ask("members")["members"])
-        expect(zones == ["fra"] * 5 + ["lon"] * 5, f"five members in each zone: {zones}")
+        expect(zones == ["fra"] * 6 + ["lon"] * 6, f"six members in each zone: {zones}")
         expect(self.balancers[0].sh("ps -o user= -C phalanx") == "phalanx\n", "the agent runs as its own user")
 
     def observe(self) -> None:
@@ -132,11 +140,17 @@ class Deployment:
         self.page.follow("Upgrade")
         at_once(self.fleet, lambda host: host.sh("test /proc/$(pgrep -x phalanx)/exe -ef /usr/bin/phalanx"))
 
-    def use_masters(self) -> None:
-        self.page.follow("HAProxy's master socket")
+    def check_guards(self) -> None:
+        """Checks that the fleet has the master socket, and what the checklist of SECURITY.md asks for."""
         self.settle("ok")
         report = self.balancers[0].sh("runuser -u phalanx -- sh -ec 'test -w /run/haproxy-master.sock; phalanx doctor'")
         expect("master" not in report, f"doctor has no complaint about the master: {report}")
+        expect("lacks the grant" in self.hosts["issuer-fra"].sh("phalanx drain web-2", 3), "an issuer gives no orders")
+        for host in self.fleet:
+            settings = tomllib.loads(host.path("/etc/phalanx/agent.toml").read_text())
+            expect(settings["cluster"]["tls"]["crl-required"], f"{host.name} requires a CRL")
+            expect(settings["agent"]["backend-networks"], f"{host.name} limits the backends' networks")
+        print("ok  the fleet follows the checklist", flush=True)
 
     def restart_all(self) -> None:
         at_once(self.fleet, lambda host: host.sh("systemctl stop phalanx-agent haproxy"))

@@ -34,9 +34,10 @@ def troubleshoot(hosts: dict[str, Host]) -> None:
     hosts["workstation"].sh("phalanx token lb-9 --zone fra --for 1d --out stale/token")
     copy_folder(hosts["workstation"], "stale", newcomer)
     newcomer.sh("dpkg -i phalanx_*.deb; install -m 640 -g phalanx agent.toml token /etc/phalanx/")
-    newcomer.sh(f"ip route add prohibit {operator.address}")
+    issuer = hosts["issuer-fra"]
+    newcomer.sh(f"ip route add prohibit {issuer.address}")
     page.follow("Why does a new host not join?")
-    newcomer.sh(f"ip route del prohibit {operator.address}")
+    newcomer.sh(f"ip route del prohibit {issuer.address}")
     install_anew(newcomer)
     page.finish()
 
@@ -69,9 +70,27 @@ def add_rebuild_and_retire(hosts: dict[str, Host]) -> None:
     page.finish()
     operator.sh("phalanx drain web-1 --wait 60 --strict; phalanx undrain web-1")
     until("the summary is green", lambda: operator.ask("top")["summary"]["level"] == "ok")
-    until("the revocation spreads", lambda: hosts["lb-8"].ask("stats")["stats"]["identity"]["revocation_lists"][0]["entries"])
+    until("the revocation spreads", lambda: all(map(knows_a_revocation, [hosts["lb-8"], hosts["issuer-fra"]])))
     expect("lb-9" not in hosts["ops-lon"].sh("phalanx members; phalanx balancers"), "the other operator forgets it too")
+    restart_and_enrol(hosts)
     print("ok  a host is added, rebuilt and retired", flush=True)
+
+
+def knows_a_revocation(host: Host) -> bool:
+    return any(crl["entries"] for crl in host.ask("stats")["stats"]["identity"]["revocation_lists"])
+
+
+def restart_and_enrol(hosts: dict[str, Host]) -> None:
+    """Checks that the nodes, which require CRLs, start with the new one, and that the issuer still enrols."""
+    desk, issuer = hosts["workstation"], hosts["issuer-fra"]
+    shutil.copy(desk.path("crl.pem"), issuer.path("."))
+    issuer.sh("install -m 600 -o phalanx crl.pem /etc/phalanx/")
+    restarted = [issuer, hosts["ops-fra"], hosts["lb-8"]]
+    for host in restarted:
+        host.sh("systemctl restart phalanx-agent")
+    until("they are synced", lambda: all(host.ask("info")["info"]["synced"] for host in restarted))
+    until("the summary is green again", lambda: hosts["ops-fra"].ask("top")["summary"]["level"] == "ok")
+    desk.sh("phalanx token lb-10 --zone fra --out lb-10.token; phalanx enrol --token-file lb-10.token --out lb-10")
 
 
 def copy_folder(desk: Host, name: str, host: Host) -> None:
