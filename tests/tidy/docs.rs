@@ -119,6 +119,19 @@ fn every_page_that_code_or_a_sample_names_exists() {
 }
 
 #[test]
+fn every_test_that_the_security_page_names_exists() {
+    let page = fs::read_to_string(root().join("SECURITY.md")).unwrap();
+    let (_, table) = page.split_once("| promise | tests |").unwrap();
+    let sources = ["src", "tests"].iter().flat_map(|it| files(&root().join(it)));
+    let code: String = sources.filter_map(|source| fs::read_to_string(source).ok()).collect();
+    for tests in table.lines().filter_map(|row| row.split('|').nth(2)) {
+        for name in tests.split('`').skip(1).step_by(2) {
+            assert!(code.contains(&format!("fn {name}(")), "SECURITY.md names {name}");
+        }
+    }
+}
+
+#[test]
 fn the_specified_notation_decodes_the_golden_bytes() {
     if !skip::require("python3", "--version") {
         return;
