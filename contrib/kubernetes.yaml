@@ -11,11 +11,13 @@ data:
     state-dir = "/var/lib/phalanx"
     persist-state = true
     tls.token-file = "/run/secrets/phalanx/token"
+    tls.crl-required = true
     roles = "enforce"  # as in the rest of the fleet
 
     [agent]
     ready-file = "/run/phalanx/ready"
     min-ready = "50%"
+    backend-networks = ["10.1.1.0/24", "10.2.1.0/24"]  # yours
     metrics = "0.0.0.0:9946"
 
     [haproxy]

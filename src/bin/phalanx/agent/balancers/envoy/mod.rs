@@ -264,9 +264,7 @@ impl Envoy {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
-    use std::sync::Arc;
+    use std::{fs, sync::Arc};
 
     use phalanx::{Cluster, Config, lb::Fleet};
     use tokio::sync::watch;
