@@ -313,7 +313,7 @@ impl Roll {
                 self.leave(at, &format!("is undrained, but not in use within {limit}{obstacle}"), now);
             }
             Stage::Steady | Stage::Recheck => {
-                self.fail_check(at, &format!("--ready has not passed within {limit}"), now)
+                self.fail_check(at, &format!("--ready has not passed within {limit}"), now);
             }
             _ => {}
         }
@@ -327,7 +327,7 @@ impl Roll {
         match turn.stage {
             Stage::Asking(RollStep::Room | RollStep::Drain) => turn.enter(Stage::Untouched, now),
             Stage::Asking(RollStep::Drained) | Stage::Run => {
-                turn.enter(Stage::Asking(RollStep::Withdraw), now)
+                turn.enter(Stage::Asking(RollStep::Withdraw), now);
             }
             Stage::Ready | Stage::Asking(RollStep::Undrain) if self.is_halted || self.is_release_bad => {
                 self.leave(at, "stays drained", now);

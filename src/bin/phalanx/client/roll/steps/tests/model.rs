@@ -35,6 +35,7 @@ pub(super) enum Interruption {
 }
 
 #[derive(Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
 pub(super) struct ModelBackend {
     pub(super) drained_since: Option<Duration>,
     used_from: Duration,
