@@ -41,6 +41,18 @@ impl SummaryLevel {
 pub struct Summary {
     pub level: SummaryLevel,
     pub text: String,
+    /// The worst fact, in one short sentence. An older agent sends neither this nor the lists below.
+    #[serde(default)]
+    pub headline: String,
+    /// The parts of `text` at the level `bad`.
+    #[serde(default)]
+    pub faults: Vec<String>,
+    /// The parts of `text` at the level `warn`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// The other parts of `text`, beginning with the counts of nodes and backends.
+    #[serde(default)]
+    pub notes: Vec<String>,
 }
 
 /// The answer to `backends`.
@@ -60,6 +72,9 @@ pub struct BackendList {
     /// The balancers whose backends are not known.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unread: Vec<UnreadBalancer>,
+    /// The summary that counts these very backends. Only in the answer on all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub summary: Option<Summary>,
 }
 
 /// A balancer that its agent has not read since it started.
@@ -188,6 +203,9 @@ pub struct AtBalancer {
     pub silent: bool,
     pub differs: Option<String>,
     pub unusable: Option<String>,
+    /// The backend fails, but a floor keeps it in use.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub kept: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unused: Vec<Unused>,
     /// The backend in each pool of the balancer.
@@ -240,6 +258,17 @@ pub struct BalancerRow {
     /// `None` if the balancer or its node does not answer, like `open`.
     pub backends: Option<usize>,
     pub open: Option<u64>,
+}
+
+impl BalancerRow {
+    /// The condition for people. A balancer that obeys, but has no backend for some pool, is not called `ok`.
+    #[must_use]
+    pub fn shown_condition(&self) -> String {
+        if self.condition == BalancerCondition::Ok && self.level != SummaryLevel::Ok {
+            return "empty pool".into();
+        }
+        self.condition.to_string()
+    }
 }
 
 /// The answers to an order for one backend or more. The first one's fields stand at the top.

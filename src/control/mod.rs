@@ -47,6 +47,7 @@ mod path_lock;
 mod plan;
 #[doc(hidden)]
 pub mod protocol;
+mod readiness;
 mod refusal;
 mod roles;
 mod roll;

@@ -112,6 +112,7 @@ impl BalancerReports {
                 silent: view.is_silent,
                 differs: view.differs.get(backend).cloned(),
                 unusable: view.unusable.get(backend).cloned(),
+                kept: false,
                 unused,
                 servers: servers_named(view, backend).cloned().collect(),
                 answer,

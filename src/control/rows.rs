@@ -10,7 +10,7 @@ use super::{
     balancers,
     json::{millis, moment, plain, readable_as},
     refusal::Refusal,
-    roll, targets,
+    roll, summary, targets,
 };
 use crate::lb::{
     BackendState, BackendView,
@@ -45,6 +45,9 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         let mut view = fleet.look(name);
         let mut balancers = seen.of(name, view.drain.as_ref());
         let open = balancers.iter().map(|at| at.open).reduce(u64::saturating_add);
+        for at in &mut balancers {
+            at.kept = !at.obeys && at.why_unused().is_none() && records.is_kept_at(&at.node_id, &view);
+        }
         // The record of a node that cannot be asked has its exceptions too.
         let of_records = unused.get(name).into_iter().flatten();
         for &(node, unused) in of_records.filter(|(node, _)| seen.silent.contains(node)) {
@@ -73,6 +76,7 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         backends.push(row);
     }
     Ok(BackendList {
+        summary: only.is_none().then(|| summary::of_list(service.cluster(), fleet, &backends)),
         backends,
         silent: seen.silent.clone(),
         current: fleet.is_current(),

@@ -3,21 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    answers::{BalancerRow, Summary, SummaryLevel as Level},
+    answers::{BackendRow, BalancerRow, Summary, SummaryLevel as Level},
     balancers::{self, no_backend_in},
-    certificates, roles, roll, sources,
+    certificates,
+    readiness::{Census, Readiness},
+    roles, roll, sources,
 };
 use crate::{
     Cluster, ClusterView, NodeId, NodeStatus, Status,
     lb::{
-        BackendState, BalancerCondition, Fleet, HoldCause, external::UnusedCause, fleet::BalancerRecords,
-        roll_claim::RollClaim,
+        BackendState, BackendView, BalancerCondition, Fleet, HoldCause, external::UnusedCause,
+        fleet::BalancerRecords, roll_claim::RollClaim,
     },
     util::shown::{self, listed},
 };
 
 /// The most characters of a cause that the summary quotes.
 const CAUSE_MAX: usize = 160;
+/// A longer part becomes a headline without its names and causes.
+const HEADLINE_MAX: usize = 60;
 
 /// The facts from which a summary is made.
 #[derive(Default)]
@@ -29,6 +33,7 @@ struct Seen {
     /// The alive members without a direct path, each with the member that reaches it.
     reached_through: BTreeMap<String, String>,
     backends: Vec<(String, BackendState)>,
+    census: Census,
     /// The other nodes' frozen and observing balancers count too; this node's are in `local`.
     balancers: Vec<BalancerRow>,
     /// The listed pools that no balancer has.
@@ -54,6 +59,8 @@ struct Reported {
     is_partial: bool,
     kept: BTreeSet<String>,
     unsaved: Vec<String>,
+    /// The nodes at which no backend of a pool takes requests, by pool.
+    empty_at: BTreeMap<String, BTreeSet<NodeId>>,
 }
 
 /// The ways in which this node and its balancers do not follow the fleet.
@@ -65,10 +72,21 @@ struct Local {
     empty_pools: BTreeSet<String>,
 }
 
+/// Summarises this node's replica, without asking another node. The records name only the first failing backends.
 pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
+    summarise(cluster, fleet, None)
+}
+
+/// Summarises with the counts of a list of all backends, so that the two agree when they are shown together.
+pub(super) fn of_list(cluster: &Cluster, fleet: &Fleet, backends: &[BackendRow]) -> Summary {
+    summarise(cluster, Some(fleet), Some(Census::of(backends)))
+}
+
+fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<Census>) -> Summary {
     if cluster.status() != Status::Running {
-        let text = format!("This node is {}: its view is out of date", cluster.status());
-        return Summary { level: Level::Bad, text };
+        let mut line = SummaryLine::default();
+        line.add(Level::Bad, format!("this node is {}: its view is out of date", cluster.status()));
+        return line.finish(None);
     }
     let nodes = cluster.all_nodes();
     let alive = nodes.iter().filter(|(_, node)| node.status == NodeStatus::Alive);
@@ -91,18 +109,23 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     if let Some(fleet) = fleet {
         seen.add_fleet(cluster, fleet);
     }
-    let (level, text) = seen.summary();
-    Summary { level, text }
+    if let Some(census) = census {
+        seen.census = census;
+    }
+    seen.summary()
 }
 
 impl Seen {
     fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
         let records = BalancerRecords::of(cluster, fleet);
         let has_no_verdict = records.speak_for(fleet);
-        for (name, mut view) in fleet.all() {
+        self.reported = Reported::of(&records);
+        for (name, mut view) in fleet.look_at_all() {
+            let failure = self.reported.failure(&view, &records);
             if has_no_verdict {
                 records.replace_verdict(&mut view);
             }
+            self.census.add(readiness(&view, failure), view.entry.pools(), view.entry.zone.as_deref());
             self.unused_pools.extend(view.entry.pools().map(str::to_owned));
             self.local.held.extend(view.held.map(|held| (name.clone(), held.cause)));
             self.backends.push((name, view.state));
@@ -119,27 +142,21 @@ impl Seen {
         });
         self.local.is_frozen = fleet.is_frozen();
         self.local.is_observing = fleet.is_observing();
-        self.reported = Reported::of(&records);
         for (backend, roll) in roll::left_drained(cluster, fleet) {
             self.left_by_rolls.push(format!("{backend} ({})", shown::beginning(&roll, CAUSE_MAX)));
         }
     }
 
-    fn summary(&self) -> (Level, String) {
+    fn summary(&self) -> Summary {
         let all = self.nodes.len();
         let alive = self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive).count();
         let mut line = SummaryLine::default();
         for (level, text) in self.certificates.clone() {
             line.add(level, text);
         }
-        if self.is_isolated {
-            line.add(Level::Bad, "this node is cut off from most of its cluster, and steers alone".into());
-        }
-        for zone in &self.lost_zones {
-            let count = self.nodes.iter().filter(|(_, _, of)| of == zone).count();
-            let zone =
-                if zone.is_empty() { "the zone without a name".into() } else { format!("zone {zone}") };
-            line.add(Level::Bad, format!("{zone} does not answer ({})", plural(count, "node")));
+        let partitions = self.partitions();
+        for text in &partitions {
+            line.add(Level::Bad, text.clone());
         }
         // Members of an unreachable zone are covered by the zone's entry.
         let nodes = |wanted| {
@@ -160,12 +177,14 @@ impl Seen {
         }
         let more = if self.reported.is_partial { "or more " } else { "" };
         line.add_named(Level::Bad, "backend", &format!("{more}down at a balancer"), failing.values());
-        let ready = in_state(BackendState::Ready).filter(|name| !failing.contains_key(*name)).count();
-        let backends = self.backends.len();
-        if backends > 0 && in_state(BackendState::Ready).next().is_none() {
+        // The records lag behind a list, and have no room for the names of a mass failure.
+        if self.census.failing() > 0 && !self.names_a_failure() {
+            line.add(Level::Bad, format!("{} failing", plural(self.census.failing(), "backend")));
+        }
+        if !self.backends.is_empty() && in_state(BackendState::Ready).next().is_none() {
             line.add(Level::Bad, "no backend takes requests".into());
         } else if !self.local.empty_pools.is_empty() {
-            line.add(Level::Bad, no_backend_in(&self.local.empty_pools));
+            line.add(Level::Bad, self.empty_pools());
         }
         line.add_named(Level::Warn, "backend", "left drained by a stopped roll", self.left_by_rolls.iter());
         self.report_balancers(&mut line);
@@ -177,15 +196,54 @@ impl Seen {
             (true, _) => format!("all {all} nodes alive"),
             (false, _) => format!("{alive} of {all} nodes alive"),
         };
-        if backends > 0 {
-            well = format!("{well}, {ready} of {} ready", plural(backends, "backend"));
+        if self.census.total() > 0 {
+            well = format!(
+                "{well}, {} of {} ready",
+                self.census.ready(),
+                plural(self.census.total(), "backend")
+            );
         }
         line.add(Level::Ok, well);
         line.add_named(Level::Ok, "backend", "set aside", self.reported.set_aside.iter());
         if !self.rolls.is_empty() {
             line.add(Level::Ok, listed(&self.rolls));
         }
-        (line.level, capitalised(&line.parts.join("; ")))
+        let outage = self.census.outage(&self.reported.empty_at);
+        let partition = partitions.first().map(|text| without_detail(text));
+        line.finish(outage.or(partition).or_else(|| self.census.widespread_failure()))
+    }
+
+    fn names_a_failure(&self) -> bool {
+        let is_down = self.backends.iter().any(|(_, state)| Readiness::of_state(*state) == Readiness::Down);
+        let is_held = self.local.held.iter().any(|(_, cause)| *cause == HoldCause::Health);
+        is_down || is_held || !self.reported.failing.is_empty() || !self.reported.kept.is_empty()
+    }
+
+    /// Names the empty pools, and the nodes of those that are not empty everywhere.
+    fn empty_pools(&self) -> String {
+        let mut places = Vec::new();
+        for (pool, nodes) in &self.reported.empty_at {
+            if self.census.has_working_in(pool) {
+                places.push(format!("{pool} at {}", listed(nodes.iter().map(NodeId::as_str))));
+            }
+        }
+        let text = no_backend_in(&self.local.empty_pools);
+        if places.is_empty() { text } else { format!("{text} ({})", listed(&places)) }
+    }
+
+    /// Says whether this node is cut off, and which zones do not answer.
+    fn partitions(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        if self.is_isolated {
+            all.push("this node is cut off from most of its cluster, and steers alone".into());
+        }
+        for zone in &self.lost_zones {
+            let count = self.nodes.iter().filter(|(_, _, of)| of == zone).count();
+            let zone =
+                if zone.is_empty() { "the zone without a name".into() } else { format!("zone {zone}") };
+            all.push(format!("{zone} does not answer ({})", plural(count, "node")));
+        }
+        all
     }
 
     /// Names the zones whose alive members are all reached through others, and then the remaining such members.
@@ -250,8 +308,33 @@ impl Reported {
             all.is_partial |= record.omits_failing;
             all.kept.extend(record.kept.iter().cloned());
             all.unsaved.extend(record.save_fault.as_ref().map(|fault| format!("{node} ({fault})")));
+            for pool in &record.empty {
+                all.empty_at.entry(pool.clone()).or_default().insert(node.clone());
+            }
         }
         all
+    }
+
+    /// How widely a backend fails, if some record says so. The records do not say which balancers lack a backend, so it
+    /// is down only if it fails at every node with a balancer.
+    fn failure(&self, view: &BackendView, records: &BalancerRecords) -> Option<Readiness> {
+        let may_be_kept = view.held.is_some() || self.kept.contains(&view.name);
+        let is_kept =
+            may_be_kept && records.current().any(|(node, _)| records.is_kept_at(node.as_str(), view));
+        if !is_kept && !self.failing.contains_key(&view.name) {
+            return None;
+        }
+        Some(if records.fails_everywhere(view) { Readiness::Down } else { Readiness::PartlyDown })
+    }
+}
+
+/// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the `failure` that the records report.
+fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
+    let is_held = view.held.as_ref().is_some_and(|held| held.cause == HoldCause::Health);
+    match (Readiness::of_state(view.state), failure) {
+        (Readiness::Ready, Some(failure)) => failure,
+        (Readiness::Ready, None) if is_held => Readiness::Down,
+        (by_state, _) => by_state,
     }
 }
 
@@ -272,17 +355,15 @@ impl Local {
     }
 }
 
-/// The parts of a summary, and the worst level among them.
+/// The parts of a summary, each with its level.
 #[derive(Default)]
 struct SummaryLine {
-    level: Level,
-    parts: Vec<String>,
+    parts: Vec<(Level, String)>,
 }
 
 impl SummaryLine {
     fn add(&mut self, level: Level, text: String) {
-        self.level = self.level.max(level);
-        self.parts.push(text);
+        self.parts.push((level, text));
     }
 
     /// Adds a part such as `2 nodes dead: lb-1, lb-2`, unless there are no names.
@@ -292,6 +373,39 @@ impl SummaryLine {
             self.add(level, format!("{} {what}: {}", plural(names.len(), noun), listed(&names)));
         }
     }
+
+    /// Joins the parts. The headline is `gravest` if something is bad, or else the first part of the worst level.
+    fn finish(self, gravest: Option<String>) -> Summary {
+        let level = self.parts.iter().map(|(level, _)| *level).max().unwrap_or_default();
+        let all: Vec<_> = self.parts.iter().map(|(_, text)| text.as_str()).collect();
+        let first = self.at(level).first().map(|text| without_detail(text));
+        let headline = gravest.filter(|_| level == Level::Bad).or(first).unwrap_or_default();
+        Summary {
+            level,
+            text: capitalised(&all.join("; ")),
+            headline: capitalised(&headline),
+            faults: self.at(Level::Bad),
+            warnings: self.at(Level::Warn),
+            notes: self.at(Level::Ok),
+        }
+    }
+
+    fn at(&self, wanted: Level) -> Vec<String> {
+        self.parts.iter().filter(|(level, _)| *level == wanted).map(|(_, text)| capitalised(text)).collect()
+    }
+}
+
+/// Shortens a long part: first by its cause, then by its names, and then to its first clause.
+fn without_detail(part: &str) -> String {
+    let mut text = part;
+    for mark in [" (", "; ", ": ", ", "] {
+        if text.chars().count() > HEADLINE_MAX
+            && let Some((beginning, _)) = text.split_once(mark)
+        {
+            text = beginning;
+        }
+    }
+    text.into()
 }
 
 fn capitalised(text: &str) -> String {
@@ -313,20 +427,74 @@ mod tests {
         all.enumerate().map(|(at, (status, _, zone))| (format!("lb-{at}"), *status, (*zone).into())).collect()
     }
 
+    fn census(backends: &[(&str, BackendState)]) -> Census {
+        let mut census = Census::default();
+        for (_, state) in backends {
+            census.add(Readiness::of_state(*state), ["web"], None);
+        }
+        census
+    }
+
+    #[test]
+    fn the_headline_is_the_worst_fact_without_its_detail() {
+        let warned = || Seen {
+            certificates: vec![(Level::Warn, "its certificate ends".into())],
+            nodes: nodes(&[(NodeStatus::Alive, 2, "fra")]),
+            ..Seen::default()
+        };
+        let zone = || Seen {
+            nodes: nodes(&[(NodeStatus::Alive, 2, "fra"), (NodeStatus::Dead, 2, "lon")]),
+            lost_zones: ["lon".into()].into(),
+            ..warned()
+        };
+        let dead = census(&[("a", BackendState::Down), ("b", BackendState::Down)]);
+        let left_by_rolls = vec!["web-1 (roll 0a1b2c3d of alice)".into()];
+        for (seen, headline) in [
+            (Seen { certificates: Vec::new(), ..warned() }, "All 2 nodes alive"),
+            (warned(), "Its certificate ends"),
+            (Seen { nodes: nodes(&[(NodeStatus::Dead, 1, "")]), ..warned() }, "1 node dead: lb-0"),
+            (zone(), "Zone lon does not answer (2 nodes)"),
+            (Seen { is_isolated: true, ..zone() }, "This node is cut off from most of its cluster"),
+            (Seen { census: dead, ..zone() }, "All 2 backends are down"),
+            (
+                Seen { left_by_rolls, certificates: Vec::new(), ..warned() },
+                "1 backend left drained by a stopped roll: web-1",
+            ),
+        ] {
+            assert_eq!(seen.summary().headline, headline);
+        }
+    }
+
+    #[test]
+    fn a_pool_that_is_empty_at_one_node_names_that_node() {
+        let mut seen = Seen { census: census(&[("a", BackendState::Ready)]), ..Seen::default() };
+        seen.local.empty_pools.insert("web".into());
+        seen.reported.empty_at.insert("web".into(), [NodeId::new("lb-7").unwrap()].into());
+        assert_eq!(seen.summary().faults, ["No backend takes requests in pool web (web at lb-7)"]);
+    }
+
+    #[test]
+    fn failures_that_no_record_names_are_not_green() {
+        let census = census(&[("a", BackendState::Down), ("b", BackendState::Ready)]);
+        let summary = Seen { census, ..Seen::default() }.summary();
+        assert_eq!((summary.level, summary.headline.as_str()), (Level::Bad, "1 backend failing"));
+    }
+
     #[test]
     fn the_summary_says_who_is_reached_through_whom() {
         let alive = |count, zone| (NodeStatus::Alive, count, zone);
         let reached_through = ["lb-1", "lb-2", "lb-3"].map(|name| (name.into(), "lb-0".into())).into();
         let nodes = nodes(&[alive(2, "fra"), alive(2, "lon")]);
         let text = "1 zone reached only through lb-0: lon; 1 node reached only through lb-0: lb-1; all 4 nodes alive";
-        assert_eq!(Seen { nodes, reached_through, ..Seen::default() }.summary(), (Level::Warn, text.into()));
+        let summary = Seen { nodes, reached_through, ..Seen::default() }.summary();
+        assert_eq!((summary.level, summary.text.as_str()), (Level::Warn, text));
     }
 
     #[test]
     fn a_summary_that_begins_with_a_letter_of_several_bytes_stays_whole() {
         let certificates = vec![(Level::Warn, "émetteur".into())];
         let nodes = nodes(&[(NodeStatus::Alive, 2, "")]);
-        let (_, text) = Seen { nodes, certificates, ..Seen::default() }.summary();
+        let Summary { text, .. } = Seen { nodes, certificates, ..Seen::default() }.summary();
         assert_eq!(text, "Émetteur; all 2 nodes alive");
     }
 
@@ -346,6 +514,7 @@ mod tests {
             certificates: Vec::new(),
             unguarded: Vec::new(),
             reached_through: BTreeMap::new(),
+            census: census(backends),
             nodes,
             lost_zones: lost.iter().map(ToString::to_string).collect(),
             backends: backends.iter().map(|(name, state)| ((*name).into(), *state)).collect(),
@@ -378,7 +547,8 @@ mod tests {
                 "No backend takes requests; all 2 nodes alive, 0 of 1 backend ready",
             ),
         ] {
-            assert_eq!(seen.summary(), (level, text.into()));
+            let summary = seen.summary();
+            assert_eq!((summary.level, summary.text.as_str()), (level, text));
         }
         let well = || seen(nodes(&[(Alive, 2, "")]), &[], &[("a", BackendState::Ready)]);
         let refusing = BalancerRow {
@@ -396,7 +566,7 @@ mod tests {
                 "certificate",
             ),
         ] {
-            let (level, text) = seen.summary();
+            let Summary { level, text, .. } = seen.summary();
             assert!(level > Level::Ok && text.contains(words), "{text}");
         }
     }

@@ -26,6 +26,7 @@ mod limits;
 mod mistakes;
 mod network;
 mod orders;
+mod outage;
 mod roles;
 mod roll;
 mod rolling;

@@ -98,6 +98,11 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
+    /// Whether the floor may keep backends that `kept` has no room for.
+    pub(super) fn may_omit_kept(&self) -> bool {
+        self.has_balancer && (self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX)
+    }
+
     /// Whether the record says all that the node knows of a listed backend.
     pub(super) fn covers(&self, name: &str) -> bool {
         !self.has_balancer || self.exceptions.as_ref().is_some_and(|it| !it.special.contains(name))

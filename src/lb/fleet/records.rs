@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Fleet;
 use super::record::BalancerRecord;
-use crate::lb::external::{BalancerCondition, Unused};
+use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
 use crate::lb::{BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables};
 use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn};
 
@@ -96,6 +96,21 @@ impl BalancerRecords {
             }
         }
         all
+    }
+
+    /// Whether every live node with a balancer reports a backend as failing, even if its floor keeps it.
+    pub(crate) fn fails_everywhere(&self, view: &BackendView) -> bool {
+        self.current().filter(|(_, record)| record.has_balancer).all(|(node, record)| {
+            let is_failing = record.unused.get(&view.name).is_some_and(|it| it.cause == UnusedCause::Failing);
+            is_failing || self.is_kept_at(node.as_str(), view)
+        })
+    }
+
+    /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this node's floor decides.
+    pub(crate) fn is_kept_at(&self, node: &str, view: &BackendView) -> bool {
+        let Some(record) = self.0.get(node).and_then(MemberRecord::current) else { return false };
+        let is_held = view.held.as_ref().is_some_and(|held| held.cause == HoldCause::Health);
+        record.kept.contains(&view.name) || (is_held && record.may_omit_kept())
     }
 
     /// Takes this node's own verdict out of a view, and says instead where a floor keeps the backend although it fails.

@@ -78,6 +78,9 @@ async fn a_failure_at_one_balancer_shows_at_the_operator_unless_another_section_
     until("the summary has it", || says(&["top", "--json"], "web-2 (lb-1: its checks fail)")).await;
     until("the list has it", || says(&["backends"], "2 down, 1 ready")).await;
     until("the balancer is not well", || says(&["balancers"], "no backend takes requests in pool web")).await;
+    until("the balancer is not called ok", || says(&["top"], "empty pool")).await;
+    // Only the balancer knows `db`, which has no checks.
+    until("the summary counts as the list does", || says(&["top"], "1 of 3 backends ready")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -29,7 +29,9 @@ pub(super) fn list(answer: &BackendList) -> Report {
     }
     let mut sorted: Vec<_> = all.iter().collect();
     sort(&mut sorted);
-    report = report.lines(rows(&sorted, usize::MAX, has_colours())).lines(all.iter().flat_map(differences));
+    report = report
+        .lines(rows(&sorted, |one| one.state.to_string(), usize::MAX, has_colours()))
+        .lines(all.iter().flat_map(differences));
     noted(report, answer).fields(answer)
 }
 
@@ -73,7 +75,7 @@ pub(super) fn sort(all: &mut [&BackendRow]) {
 }
 
 pub(super) fn matches(one: &BackendRow, filter: &str) -> bool {
-    let state = one.state.to_string();
+    let state = one.condition();
     let Backend { address, zone, pool, .. } = &one.entry;
     has_text(
         [&one.name, &state]
@@ -96,11 +98,16 @@ fn labels(entry: &Backend) -> Option<String> {
 }
 
 /// The backend table with its header, omitting empty columns. A narrow terminal also omits HEALTH to POOL, to fit the
-/// reason.
-pub(super) fn rows(all: &[&BackendRow], columns: usize, colours: bool) -> Vec<String> {
+/// reason. `state_of` gives the word for STATE.
+pub(super) fn rows(
+    all: &[&BackendRow],
+    state_of: fn(&BackendRow) -> String,
+    columns: usize,
+    colours: bool,
+) -> Vec<String> {
     const HEADS: [&str; 10] =
         ["BACKEND", "STATE", "FOR", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "POOL", "OPEN", "DETAIL"];
-    let rows: Vec<[String; 10]> = all.iter().copied().map(row).collect();
+    let rows: Vec<[String; 10]> = all.iter().map(|one| row(one, state_of(one))).collect();
     let fitting = (0..HEADS.len()).filter(|at| columns >= 110 || !(3..8).contains(at));
     let wanted: Vec<_> = fitting.filter(|at| *at < 2 || rows.iter().any(|row| row[*at] != "-")).collect();
     if rows.is_empty() {
@@ -108,15 +115,15 @@ pub(super) fn rows(all: &[&BackendRow], columns: usize, colours: bool) -> Vec<St
     }
     let heads: Vec<_> = wanted.iter().map(|at| HEADS[*at]).collect();
     let lines = table(&heads, rows.iter().map(|row| wanted.iter().map(|at| row[*at].clone())));
-    let states = std::iter::once(String::new()).chain(all.iter().map(|one| one.state.to_string()));
+    let states = std::iter::once(String::new()).chain(all.iter().copied().map(state_of));
     states.zip(lines).map(|(state, line)| painted(&state, &line, colours)).collect()
 }
 
-fn row(one: &BackendRow) -> [String; 10] {
+fn row(one: &BackendRow, state: String) -> [String; 10] {
     let Backend { address, weight, zone, .. } = one.entry.clone();
     let cells = [
         Some(one.name.clone()),
-        Some(one.state.to_string()),
+        Some(state),
         one.since_ago.as_ref().map(|millis| ago(Some(millis))),
         Some(one.health.verdict.clone()).filter(|verdict| verdict != "unknown"),
         address,

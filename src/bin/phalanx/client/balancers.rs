@@ -22,26 +22,32 @@ pub(super) fn list(answer: &BalancerList) -> Report {
         (count, 0) => Report::new(format!("{count}: all answer, obey and are up to date")),
         (count, _) => Report::new(format!("{count}: {troubled} not following the fleet")),
     };
-    report.lines(rows(&all.iter().collect::<Vec<_>>(), has_colours())).fields(answer)
+    report
+        .lines(rows(&all.iter().collect::<Vec<_>>(), |row| row.condition.to_string(), has_colours()))
+        .fields(answer)
 }
 
-/// The table with its header; nothing if there are no balancers.
-pub(super) fn rows(all: &[&BalancerRow], colours: bool) -> Vec<String> {
+/// The table with its header; nothing if there are no balancers. `condition_of` gives the word for CONDITION.
+pub(super) fn rows(
+    all: &[&BalancerRow],
+    condition_of: fn(&BalancerRow) -> String,
+    colours: bool,
+) -> Vec<String> {
     if all.is_empty() {
         return Vec::new();
     }
     let heads = ["BALANCER", "CONDITION", "ZONE", "BACKENDS", "OPEN", "DETAIL"];
-    let cells = all.iter().copied().map(cells_of);
+    let cells = all.iter().map(|row| cells_of(row, condition_of(row)));
     let levels = std::iter::once("")
         .chain(all.iter().map(|row| if row.level == SummaryLevel::Ok { "" } else { row.level.as_str() }));
     levels.zip(table(&heads, cells)).map(|(level, line)| painted(level, &line, colours)).collect()
 }
 
-fn cells_of(row: &BalancerRow) -> [String; 6] {
+fn cells_of(row: &BalancerRow, condition: String) -> [String; 6] {
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
     [
         format!("{}/{}", row.node_id, row.balancer),
-        row.condition.to_string(),
+        condition,
         or_dash(row.zone.clone()),
         or_dash(row.backends.map(|count| count.to_string())),
         or_dash(row.open.map(|count| count.to_string())),
@@ -51,6 +57,6 @@ fn cells_of(row: &BalancerRow) -> [String; 6] {
 
 pub(super) fn matches(row: &BalancerRow, filter: &str) -> bool {
     let name = format!("{}/{}", row.node_id, row.balancer);
-    let condition = row.condition.to_string();
+    let condition = row.shown_condition();
     has_text([&name, &condition].into_iter().chain(&row.zone), filter)
 }

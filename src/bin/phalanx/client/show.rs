@@ -177,8 +177,8 @@ pub(super) fn wrapped(list: &str, columns: usize) -> Vec<String> {
 pub(super) fn painted(status: &str, line: &str, has_colours: bool) -> String {
     let colour = match status {
         "ok" => 32,
-        "warn" | "suspect" | "draining" => 33,
-        "bad" | "dead" | "down" | "broken" => 31,
+        "warn" | "suspect" | "draining" | "partly down" => 33,
+        "bad" | "dead" | "down" | "broken" | "failing" => 31,
         "left" | "drained" | "disabled" => 90,
         _ => return line.into(),
     };

@@ -8,7 +8,6 @@ use std::{
 };
 
 use phalanx::for_command::BuiltIn;
-use phalanx::lb::BackendState;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::{sync::mpsc, time::interval};
@@ -151,7 +150,7 @@ pub(super) async fn poll(agent: &mut Agent, records: Option<usize>) -> Result<To
         Err(_) => Ok(BackendList::default()),
     };
     let has_unreadable_backends = list.is_err();
-    let BackendList { backends, .. } = list.unwrap_or_default();
+    let BackendList { backends, summary: of_list, .. } = list.unwrap_or_default();
     let BalancerList { balancers, .. } = agent.ask_for(&Request::Balancers {}).await.unwrap_or_default();
     let history = agent.ask_for::<EventList<Value>>(&Request::Events { limit: ROWS_MAX }).await;
     let events = history.map(|list| list.events).unwrap_or_default();
@@ -159,7 +158,8 @@ pub(super) async fn poll(agent: &mut Agent, records: Option<usize>) -> Result<To
     let LatencyList { latencies, .. } = agent.ask_for(&Request::Latency {}).await?;
     let state = if let Some(limit) = records { Some(state(agent, limit).await?) } else { None };
     Ok(TopSnapshot {
-        summary,
+        // The list's own summary has the same counts as the list. An older agent sends none.
+        summary: of_list.or(summary),
         members,
         backends,
         has_unreadable_backends,
@@ -262,8 +262,13 @@ impl Picture {
         let counted = counted(&self.members.iter());
         let level = self.summary.level.as_str();
         let summary = clean(&self.summary.text);
-        let mut lines: Vec<_> =
-            wrapped(&summary, columns).iter().map(|line| painted(level, line, colours)).collect();
+        let headline = clean(&self.summary.headline);
+        let mut lines = wrapped(&summary, columns);
+        // Without a terminal the first line is the whole summary, which scripts read.
+        if size.is_some() && !summary.starts_with(&headline) {
+            lines.insert(0, headline);
+        }
+        let mut lines: Vec<_> = lines.iter().map(|line| painted(level, line, colours)).collect();
         lines.push(format!("{node} of cluster {cluster}: {counted}"));
         if self.silent >= GREETING_WITHIN {
             lines.push(no_answer_for(self.silent));
@@ -324,10 +329,11 @@ impl Picture {
         }
         let mut groups = Vec::new();
         for (pool, mut all) in pools {
-            let ready = all.iter().filter(|one| one.state == BackendState::Ready).count();
+            let ready = all.iter().filter(|one| one.is_ready()).count();
             let size = all.len();
             all.retain(|one| backends::matches(one, &self.filter));
             backends::sort(&mut all);
+            all.sort_by_key(|one| one.is_ready());
             let name =
                 if pool.is_empty() { "without a pool".into() } else { format!("pool {}", clean(pool)) };
             if !all.is_empty() {
@@ -336,7 +342,7 @@ impl Picture {
         }
         groups.sort_by_key(|(heading, is_whole, _)| (*is_whole, !heading.starts_with("pool")));
         let all: Vec<_> = groups.iter().flat_map(|(.., all)| all.iter().copied()).collect();
-        let mut rows = indented(backends::rows(&all, columns, colours));
+        let mut rows = indented(backends::rows(&all, BackendRow::condition, columns, colours));
         let mut lines = vec![if all.is_empty() {
             "No backend matches the filter.".into()
         } else {
@@ -360,7 +366,7 @@ impl Picture {
 
     fn balancers(&self, room: usize, colours: bool) -> Vec<String> {
         let all: Vec<_> = self.balancers.iter().filter(|row| balancers::matches(row, &self.filter)).collect();
-        let mut rows = indented(balancers::rows(&all, colours));
+        let mut rows = indented(balancers::rows(&all, BalancerRow::shown_condition, colours));
         let Some(heading) = rows.next() else { return Vec::new() };
         shared_out(vec![Group { heading, rows: rows.collect(), count: all.len() }], room)
     }
@@ -575,6 +581,15 @@ mod tests {
         assert!(lines.contains(&"  web-1    down   refused".into()), "{lines:#?}");
         assert_eq!(lines[1], "2 backends down: web-1, web-2");
         assert!(lines[5].starts_with("  lb-30  dead     12 s") && lines[6].contains("lb-9 "), "{lines:#?}");
+    }
+
+    #[test]
+    fn a_terminal_leads_with_the_headline_and_a_pipe_with_the_whole_summary() {
+        let text = "1 node dead: lb-3; no backend takes requests";
+        let summary = read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
+        let picture = Picture { summary, ..picture() };
+        assert_eq!(picture.lines(Some((80, 24)), false)[..2], ["No backend is ready", text]);
+        assert_eq!(picture.lines(None, false)[0], text);
     }
 
     #[test]
