@@ -4,6 +4,6 @@ import globals from "globals";
 
 export default [
   js.configs.recommended,
-  { files: ["src/**/*.js"], languageOptions: { sourceType: "script", globals: globals.browser } },
+  { files: ["src/**/*.js"], languageOptions: { sourceType: "module", globals: globals.browser } },
   { files: ["tests/**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin } },
 ];

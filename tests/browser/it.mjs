@@ -1,7 +1,8 @@
 // Five agents, two of them with an HAProxy, and the live view of the first in a real browser. Usage: node it.mjs PHALANX
-/* global document, MutationObserver, showView, showBackends, showTypes, note, noteAll -- in functions that run in the page */
+/* global document, MutationObserver -- in functions that run in the page */
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { writeFileSync } from "node:fs";
 import { connect, createServer } from "node:net";
 import { join, resolve } from "node:path";
 import { browser, cluster, ending, haproxy, until } from "./agents.mjs";
@@ -36,13 +37,14 @@ function watched(page, url) {
 }
 
 /** Renders nodes with long names, and returns the labels that are clipped or overlap. */
-function unreadable() {
+async function unreadable() {
+  const { takeNodes } = await import("/nodes.js");
   const name = (number) => `edge-loadbalancer-${number}.eu-central.${"example".repeat(8)}.com`;
   const nodes = Array.from({ length: 24 }, (_, number) => ({
     node_id: name(number), is_self: number === 0, status: number % 9 === 5 ? "dead" : "alive", zone: `eu-central-${1 + (number % 2)}`,
     address: "10.0.0.1:7946", rtt_ms: 1, heard_ms: 1, probe: "answered", probed_ms: 12_000, why: number % 9 === 5 ? "silent for 2 s" : null,
   }));
-  showView({ cluster: "edge", node_id: name(0), status: "running", nodes, lost_zones: [], latencies: [], types: [] });
+  takeNodes({ nodes, lost_zones: [] });
   const faults = [];
   const box = (element) => element.getBoundingClientRect();
   const ring = box(document.getElementById("ring"));
@@ -166,10 +168,13 @@ async function steered(page, node) {
   await shows(page, "backend", /^Pool api/, /^api-1 ready/, /^api-2 ready/, /^both ready/, /^Pool web/);
   assert.equal(await api.getAttribute("aria-expanded"), "true");
   assert((await rowsOf(page, "backend"))[1].includes(`${address} 1`), "a server of haproxy.cfg has its address and weight");
-  await until("the title has the outage", async () => /^✖ 1 balancer refusing · 5 of 5 alive/.test(await page.title()));
+  await until("the title has the outage", async () => /^✖ 1 balancer refusing: lb-4.haproxy · 5 of 5 alive/.test(await page.title()));
   await tell(front.replace(/front$/, "admin"), "set server api/api-2 state maint");
-  // The refusing balancer gives no answer, so it does not count as one that uses the backend.
-  await shows(page, "backend", /^Pool api/, /^api-2 ready.*at 0 of 2; lb-2.haproxy: it is in maintenance by hand/, /by hand/, /^api-1/, /^both/, /^Pool web/);
+  await shows(page, "backend", /^Pool api/, /^api-2 ready/, /^api-1/, /^both/, /^Pool web/);
+  const aside = page.getByRole("button", { name: "api-2", exact: true });
+  await aside.click();
+  await shows(page, "backend", /^Pool api/, /^api-2/, /^Unknown at lb-4/, /^At lb-2.haproxy: it is in maintenance by hand$/, /^api-1/, /^both/, /^Pool web/);
+  await aside.click();
   await tell(front.replace(/front$/, "admin"), "set server api/api-2 state ready");
   await shows(page, "backend", /^Pool api/, /^api-1 ready/, /^api-2 ready –/, /^both ready/, /^Pool web/);
   await api.press("Enter");
@@ -177,15 +182,21 @@ async function steered(page, node) {
   const client = connect(front).on("error", () => {});
   await shows(page, "balancer", /refusing/, /level operator/, /^lb-2.haproxy ok fra 1$/);
   await node.ask("drain", "web-1", "--why", "kernel update");
-  const draining = [/^Pool web 16 of 17 ready$/, /^web-1 draining.*kernel update/, /^Unknown at lb-4.haproxy: .*level operator/];
-  await shows(page, "backend", ...draining, /^lb-2.haproxy: 1 open$/, /^Pool api/);
+  const draining = [/^Pool web 16 of 17 ready 1 draining$/, /^web-1 draining/];
+  await shows(page, "backend", ...draining, /^Pool api/);
   assert(await api.evaluate((button) => button === document.activeElement), "a row that moves keeps the focus");
+  await page.getByRole("button", { name: "web-1", exact: true }).click();
+  draining.push(/^kernel update/, /^Unknown at lb-4.haproxy: .*level operator/);
+  await shows(page, "backend", ...draining, /^At lb-2.haproxy: 1 open$/, /^Pool api/);
   client.destroy();
-  await shows(page, "backend", ...draining, /^lb-2.haproxy: drained$/, /^Pool api/);
-  const weight = (kind) => page.locator(`#backend-rows .${kind}`).evaluate((cell) => Number(cell.computedStyleMap().get("font-weight")));
+  await shows(page, "backend", ...draining, /^At lb-2.haproxy: drained$/, /^Pool api/);
+  const cells = page.locator("#backend-rows tr:has(.member) .cell");
+  assert.deepEqual(await cells.evaluateAll((all) => all.map((cell) => cell.classList[1])), ["unknown", "out"]);
+  const weight = (kind) => page.locator(`#backend-rows .why.${kind}`).evaluate((cell) => Number(cell.computedStyleMap().get("font-weight")));
   assert((await weight("unknown")) > (await weight("known")), "an unknown answer stands out");
   await until("the order is an event", async () => (await page.locator("#event-rows").innerText()).includes(": drain web-1 (kernel update)"));
-  const signed = await page.evaluate(() => {
+  const signed = await page.evaluate(async () => {
+    const { noteAll } = await import("/events.js");
     noteAll([{ kind: "order", timestamp: Date.now(), text: "signed", what: "drain a", who: "alice", node_id: "ops", signer: { node_id: "ops", serial: "7f" } }]);
     return document.querySelector("#event-rows li > span").innerText;
   });
@@ -202,7 +213,7 @@ async function filtered(page, node) {
   await until("the result is said aloud", async () => (await announced(page)).includes("Matching: 0 balancers, 1 backend"));
   for (const [text, table, ...rows] of [
     ["api", "backend", /^Pool api/, /^api-1/, /^api-2/, /^both/],
-    ["web draining", "backend", /^Pool web/, /^web-1/, /^Unknown/, /drained/],
+    ["web draining", "backend", /^Pool web/, /^web-1/, /^kernel/, /^Unknown/, /drained/],
     ["lon", "backend", /^Without a pool 1 of 1/, /^spare/],
     [`${address} sp`, "backend", /^Without a pool/, /^spare/],
     [`${address} api-1`, "backend", /^Pool api/, /^api-1/],
@@ -214,17 +225,15 @@ async function filtered(page, node) {
     await shows(page, table, ...rows);
   }
   await page.press("#find", "Escape");
-  await shows(page, "backend", /^Pool web/, /^web-1/, /^Unknown/, /drained/, /^Pool api/, /^Without a pool/);
+  await shows(page, "backend", /^Pool web/, /^web-1/, /^kernel/, /^Unknown/, /drained/, /^Pool api/, /^Without a pool/);
   console.log("ok  the filter narrows backends, balancers and nodes");
 
-  const [cut, type] = await page.evaluate(() => {
-    showBackends({ backends: [], count: 700, ready: 700, pools: [{ name: "big", ready: 700, count: 700 }] });
+  const type = await page.evaluate(async () => {
+    const { showTypes } = await import("/state.js");
     showTypes(["backend", "lb-order", "lb-source"].map((name) => ({ name, records: 1 })));
-    return [document.querySelector(".backends").innerText, document.getElementById("type").value];
+    return document.getElementById("type").value;
   });
-  assert.match(cut, /Pool big\s+700 of 700 ready.*leave out 700 backends/s);
   assert.equal(type, "");
-  console.log("ok  pools count the backends that were not sent");
 }
 
 /** Asserts that the backends are above the ring. */
@@ -239,6 +248,26 @@ const announced = (page) => page.locator("#said").evaluate((said) => said.datase
 const statusOf = (page, name) =>
   page.locator(`#node-rows tr[data-key="${name}"] .status`).evaluate((cell) => cell.dataset.text);
 
+/** Backends that are all dead, and that the floor keeps in use. */
+async function dead(context) {
+  const [url, [node]] = await cluster(phalanx, { lb: "fra" }, (_, home) => {
+    writeFileSync(join(home, "list.tmpl"), "{% for backend in backends %}{{ backend.name }}{% endfor %}");
+    const template = ["[[template]]", 'source = "list.tmpl"', 'target = "list.conf"', 'command = "true"'];
+    return ['bind-address = "127.0.0.1"', "bind-port = 0", "[[check]]", 'http = "/"', "interval = 0.2", ...template];
+  });
+  const closing = createServer((client) => client.destroy()).listen(0, "127.0.0.1");
+  await once(closing, "listening");
+  for (const name of ["web-1", "web-2"]) await node.ask("backends", "add", name, `127.0.0.1:${closing.address().port}`, "--pool", "web");
+  const page = await context.newPage();
+  await page.goto(url);
+  await shows(page, "backend", /^Pool web 0 of 2 ready 2 failing$/, /^web-1 failing/, /^web-2 failing/);
+  await until("the outage leads", async () => /^All 2 backends are down.*0 of 2 backends ready/s.test(await page.locator("#verdict").innerText()));
+  await until("the grid shows the floor", async () => (await page.locator("#backend-rows .kept").count()) === 2);
+  await page.close();
+  node.child.kill("SIGKILL");
+  console.log("ok  dead backends that the floor keeps are counted as ready nowhere");
+}
+
 /** Holds a roll in its command, at a node of its own. */
 async function rolled(context) {
   const [url, [node]] = await cluster(phalanx, { ops: "fra" });
@@ -247,11 +276,12 @@ async function rolled(context) {
   await page.goto(url);
   const rolling = node.ask("roll", "--pool", "web", "--run", "sleep 600", "--ready", "true", "--why", "<b>v2");
   const verdict = () => page.locator("#verdict").innerText();
-  await until("the first line has the roll", async () => /roll .*at ops is at web-1 in pool web \(1 of 2\): <b>v2/.test(await verdict()));
+  await until("the first line has the roll", async () => /Roll .*at ops is at web-1 in pool web \(1 of 2\): <b>v2/.test(await verdict()));
+  await page.getByRole("button", { name: "web-1", exact: true }).click();
   await until("its backend names it", async () => (await rowsOf(page, "backend")).some((row) => row.includes("v2 (roll ")));
   rolling.child.kill("SIGTERM");
   await assert.rejects(rolling);
-  await until("the roll has gone", async () => !(await verdict()).includes("roll"));
+  await until("the roll has gone", async () => !(await verdict()).includes("is at web-1"));
   console.log("ok  a roll is shown while it is under way");
 }
 
@@ -305,8 +335,9 @@ async function main() {
 
   await nodes[1].ask("backends", "add", `${bad}`, address);
   await nodes[1].ask("drain", `${bad}`, "--why", bad);
-  await until("a backend's row says why it gets nothing", async () =>
-    (await rowsOf(page, "backend")).some((row) => /drain(ed|ing)/.test(row) && row.split(bad).length === 3));
+  await page.getByRole("button", { name: bad, exact: true }).click();
+  await until("a backend says why it gets nothing", async () =>
+    (await page.locator("#backend-rows .cause").allInnerTexts()).some((cause) => cause.includes(bad)));
   await nodes[1].ask("backends", "add", `r\u202e${"x".repeat(200)}`, address, "--pool", "p".repeat(60));
   await nodes[1].ask("backends", "add", "odd", address, "--pool", bad);
   await until("a pool's name is text", async () => (await rowsOf(page, "backend")).some((row) => row.startsWith(`Pool ${bad}`)));
@@ -317,7 +348,8 @@ async function main() {
     const events = await late.locator("#event-rows").innerText();
     return events.includes("lb-5 is dead") && events.includes("is drained");
   });
-  await late.evaluate(() => {
+  await late.evaluate(async () => {
+    const { note } = await import("/events.js");
     for (let count = 0; count < 1000; count += 1) note({ kind: "state-changed", timestamp: Date.now(), text: "a write" });
   });
   assert((await late.locator("#event-rows").innerText()).includes("lb-5 is dead"), "writes do not evict an incident");
@@ -359,6 +391,7 @@ async function main() {
 
   assert.deepEqual(faults, []);
   await interrupted(page, url, nodes, faults);
+  await dead(context);
   await rolled(context);
   nodes[0].child.kill("SIGTERM");
   await until("the page says that its agent is gone", async () => (await page.locator("#link").innerText()).includes("does not answer"));

@@ -47,8 +47,9 @@ await ending(async () => {
   backends.find(({ name }) => name === "api-17").server.close();
   await ask("drain", "web-8", "--why", "kernel update");
   await shows("a backend is down at every balancer", "#verdict", /1 backend down: api-17/);
+  await page.getByRole("button", { name: "web-8", exact: true }).click();
   await shows("the drain is unknown at one balancer", "#backend-rows", /Unknown at lb-fra-3.*: drained/s);
-  await shows("all are alive", "#verdict", /all 12 nodes alive/);
+  await shows("all are alive", "#verdict", /All 12 nodes alive/);
   mkdirSync(shots, { recursive: true });
   const shoot = (name, options) => page.screenshot({ path: join(shots, `${name}.png`), animations: "disabled", ...options });
   await page.emulateMedia({ colorScheme: "light" });

@@ -139,6 +139,11 @@ async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
         );
         assert!(!answer.contains("http://") || !answer.contains("https://"), "{path} names another host");
     }
+    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bin/phalanx/agent/web/page")).unwrap()
+    {
+        let name = file.unwrap().file_name().into_string().unwrap().replace("index.html", "");
+        assert_eq!(status(&get(site, &format!("/{name}"))), "200", "{name}");
+    }
     for (path, expected) in
         [("/metrics", "404"), ("/../Cargo.toml", "404"), ("/state", "200"), ("/state?type=%", "200")]
     {

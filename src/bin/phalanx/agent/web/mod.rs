@@ -3,6 +3,8 @@
 mod answer;
 mod gauges;
 mod metrics;
+#[cfg(feature = "ui")]
+mod pools;
 #[cfg_attr(not(feature = "ui"), path = "no_view.rs")]
 mod view;
 

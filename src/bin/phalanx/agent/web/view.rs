@@ -19,14 +19,14 @@ use tokio::{
 use crate::{
     agent::{
         Service,
-        web::answer::{Content, HttpAnswer, plain},
+        web::{
+            answer::{Content, HttpAnswer, plain},
+            pools,
+        },
     },
     client::{
         json::{millis, moment, of_value},
-        protocol::{
-            BackendList, BackendRow, BalancerList, EventDetail, EventRow, EventSubject, LimitList,
-            OrderSigner, SummaryLevel,
-        },
+        protocol::{BalancerList, EventDetail, EventRow, EventSubject, LimitList, OrderSigner, SummaryLevel},
     },
 };
 
@@ -48,14 +48,33 @@ const RECORDS_MAX: usize = 200;
 const VALUE_LEN_MAX: usize = 300;
 /// Nodes per snapshot that get the cause and age of their status.
 const EXPLAINED_MAX: usize = 50;
-/// Backends sent, and their interval for each `NODES_PER_LOOK` nodes, since every node is queried.
-const BACKENDS_MAX: usize = 500;
+/// The interval of the backends for each `NODES_PER_LOOK` nodes, since every node is queried.
 const BACKENDS_EVERY: Duration = Duration::from_secs(1);
 const NODES_PER_LOOK: usize = 100;
 /// Balancers sent with the backends.
 const BALANCERS_MAX: usize = 500;
 /// Rules of rate limits sent with a snapshot.
 const RULES_MAX: usize = 200;
+/// Words of the page's filter that are applied to the backends. Each costs a search of all of them.
+const WORDS_MAX: usize = 16;
+
+/// The page's modules, by path.
+const SCRIPTS: [(&str, &str); 14] = [
+    ("/app.js", include_str!("page/app.js")),
+    ("/backends.js", include_str!("page/backends.js")),
+    ("/balancers.js", include_str!("page/balancers.js")),
+    ("/banner.js", include_str!("page/banner.js")),
+    ("/dom.js", include_str!("page/dom.js")),
+    ("/events.js", include_str!("page/events.js")),
+    ("/filter.js", include_str!("page/filter.js")),
+    ("/format.js", include_str!("page/format.js")),
+    ("/grid.js", include_str!("page/grid.js")),
+    ("/latency.js", include_str!("page/latency.js")),
+    ("/limits.js", include_str!("page/limits.js")),
+    ("/nodes.js", include_str!("page/nodes.js")),
+    ("/ring.js", include_str!("page/ring.js")),
+    ("/state.js", include_str!("page/state.js")),
+];
 
 /// The live view's concurrency limits.
 #[derive(Clone)]
@@ -80,7 +99,6 @@ impl LiveView {
     ) -> Option<HttpAnswer> {
         Some(match asked.path() {
             "/" => HttpAnswer::ok("text/html; charset=utf-8", include_str!("page/index.html")),
-            "/app.js" => HttpAnswer::ok("text/javascript; charset=utf-8", include_str!("page/app.js")),
             "/style.css" => HttpAnswer::ok("text/css; charset=utf-8", include_str!("page/style.css")),
             "/icon.svg" => HttpAnswer::ok("image/svg+xml", include_str!("page/icon.svg")),
             "/state" => {
@@ -94,7 +112,9 @@ impl LiveView {
             }
             "/live" => match Arc::clone(&self.readers).try_acquire_owned() {
                 Ok(place) => {
-                    let content = Content::Live { pieces: live(service.clone(), place), progress };
+                    let filter = field(asked.query().unwrap_or_default(), "find").to_lowercase();
+                    let words = filter.split_whitespace().take(WORDS_MAX).map(str::to_owned).collect();
+                    let content = Content::Live { pieces: live(service.clone(), words, place), progress };
                     HttpAnswer { status: StatusCode::OK, content_type: "text/event-stream", content }
                 }
                 Err(_) => plain(
@@ -102,19 +122,23 @@ impl LiveView {
                     &format!("{READERS_MAX} pages are already connected; close one.\n"),
                 ),
             },
-            _ => return None,
+            path => {
+                let (_, script) = SCRIPTS.into_iter().find(|(known, _)| *known == path)?;
+                HttpAnswer::ok("text/javascript; charset=utf-8", script)
+            }
         })
     }
 }
 
-/// Streams events until the page disconnects or the agent stops.
-fn live(service: Service, place: OwnedSemaphorePermit) -> mpsc::Receiver<Bytes> {
+/// Streams events until the page disconnects or the agent stops. Backends that match `words` are sent first.
+fn live(service: Service, words: Vec<String>, place: OwnedSemaphorePermit) -> mpsc::Receiver<Bytes> {
     let (pieces, content) = mpsc::channel(AHEAD);
     tokio::spawn(async move {
         let stream = PageStream { pieces: pieces.clone(), changes: 0, left_out: 0 };
         tokio::select! {
             _ = stream.run(&service) => {}
-            _ = send_backends(&pieces, &service) => {}
+            _ = send_backends(&pieces, &service, &words) => {}
+            () = pieces.closed() => {}
             () = service.stopped() => {}
         }
         drop(place);
@@ -123,62 +147,16 @@ fn live(service: Service, place: OwnedSemaphorePermit) -> mpsc::Receiver<Bytes> 
 }
 
 /// Sends the backends and the balancers periodically. Runs apart from the snapshots, because it waits for other nodes.
-async fn send_backends(pieces: &mpsc::Sender<Bytes>, service: &Service) -> Option<()> {
+async fn send_backends(pieces: &mpsc::Sender<Bytes>, service: &Service, words: &[String]) -> Option<()> {
     loop {
         // Asked together, both are answered from one query of the nodes.
         let (of_backends, of_balancers) =
             tokio::join!(service.control.backends(), service.control.balancers());
-        send(pieces, "backends", &backends(of_backends)).await?;
+        send(pieces, "backends", &pools::message(of_backends, words)).await?;
         send(pieces, "balancers", &balancers(of_balancers)).await?;
         let nodes = service.cluster.cluster_size();
         sleep(BACKENDS_EVERY * u32::try_from(1 + nodes / NODES_PER_LOOK).unwrap_or(u32::MAX)).await;
     }
-}
-
-#[derive(Serialize)]
-struct BackendsMessage {
-    #[serde(flatten)]
-    list: BackendList,
-    count: usize,
-    ready: usize,
-    pools: Vec<Value>,
-}
-
-/// The first backends, with counts that cover all of them. Ready backends without a remark are left out first.
-fn backends(mut list: BackendList) -> Value {
-    let is_ready = |backend: &BackendRow| backend.state == BackendState::Ready;
-    list.backends.sort_by_key(|backend| (is_ready(backend), !has_remark(backend)));
-    let pools = pools(&list.backends);
-    let count = list.backends.len();
-    let ready = list.backends.iter().filter(|backend| is_ready(backend)).count();
-    list.backends.truncate(BACKENDS_MAX);
-    json!(BackendsMessage { list, count, ready, pools })
-}
-
-fn has_remark(backend: &BackendRow) -> bool {
-    let mut balancers = backend.balancers.iter();
-    !backend.why.is_empty()
-        || balancers.any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
-}
-
-/// Counts the backends of each pool. Those without a pool are counted under the name `null`.
-///
-/// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has that length.
-fn pools(backends: &[BackendRow]) -> Vec<Value> {
-    let mut pools = BTreeMap::<Option<&String>, (usize, usize)>::new();
-    for (place, backend) in backends.iter().enumerate() {
-        for pool in backend.pools.iter().map(Some).chain(backend.pools.is_empty().then_some(None)) {
-            if place < BACKENDS_MAX || pools.len() < BACKENDS_MAX || pools.contains_key(&pool) {
-                let (ready, count) = pools.entry(pool).or_default();
-                *ready += usize::from(backend.state == BackendState::Ready);
-                *count += 1;
-            }
-        }
-    }
-    pools
-        .into_iter()
-        .map(|(name, (ready, count))| json!({ "name": name, "ready": ready, "count": count }))
-        .collect()
 }
 
 /// The first balancers, with counts that cover all of them. The list begins with the troubled ones.
@@ -445,31 +423,6 @@ fn field(query: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn pools_count_the_backends_that_are_left_out() {
-        let backend = |state, pools: &[&str]| {
-            let mut row = BackendRow::default();
-            row.state = state;
-            row.pools = pools.iter().map(ToString::to_string).collect();
-            row
-        };
-        let mut list = BackendList::default();
-        list.backends = vec![backend(BackendState::Ready, &["web"]); BACKENDS_MAX];
-        list.backends.push(backend(BackendState::Ready, &[]));
-        list.backends.push(backend(BackendState::Down, &["api", "web"]));
-        let message = backends(list);
-        assert_eq!(message["backends"].as_array().unwrap().len(), BACKENDS_MAX);
-        assert_eq!(message["backends"][0]["state"], "down");
-        assert_eq!(message["ready"], BACKENDS_MAX + 1);
-        assert_eq!(message["count"], BACKENDS_MAX + 2);
-        let pools = json!([
-            { "name": null, "ready": 1, "count": 1 },
-            { "name": "api", "ready": 0, "count": 1 },
-            { "name": "web", "ready": BACKENDS_MAX, "count": BACKENDS_MAX + 1 },
-        ]);
-        assert_eq!(message["pools"], pools);
-    }
 
     #[test]
     fn a_query_is_read_as_browsers_write_it() {

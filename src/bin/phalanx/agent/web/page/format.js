@@ -1,0 +1,31 @@
+// Formats and orders times, counts and names.
+
+const PLACES_MAX = 4;
+
+export const compare = new Intl.Collator("en", { numeric: true }).compare; // lb-2 before lb-10
+const ORDER = ["dead", "suspect", "alive", "left", "down", "broken", "failing", "partly down", "draining", "drained", "disabled", "ready"];
+export const worstFirst = (a, b) => ORDER.indexOf(a) - ORDER.indexOf(b);
+export const STATUS_WORDS = { alive: "alive", suspect: "suspected", dead: "dead", left: "left" };
+const LEVELS = ["bad", "warn", "ok"];
+export const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
+export const placeOf = (at) => (at.balancer ? `${at.node_id}/${at.balancer}` : at.node_id);
+/** A balancer that obeys, but has no backend for some pool, is not called ok. */
+export const conditionOf = ({ condition, level }) => (condition === "ok" && level !== "ok" ? "empty pool" : condition);
+
+export function span(ms) {
+  if (ms === null || ms === undefined) return "–";
+  if (ms < 1) return `${ms.toFixed(2)} ms`;
+  if (ms < 10) return `${ms.toFixed(1)} ms`;
+  if (ms < 1000) return `${Math.round(ms)} ms`;
+  if (ms < 10_000) return `${(ms / 1000).toFixed(1)} s`;
+  if (ms < 60_000) return `${Math.round(ms / 1000)} s`;
+  if (ms < 3_600_000) return `${Math.round(ms / 60_000)} min`;
+  return ms < 172_800_000 ? `${Math.round(ms / 3_600_000)} h` : `${Math.round(ms / 86_400_000)} days`;
+}
+
+export const plural = (count, what) => `${count} ${what}${count === 1 ? "" : "s"}`;
+export const ago = (ms) => (ms < 1000 ? "now" : `${span(ms)} ago`);
+export const latency = (ms) => (ms < 1 ? "< 1 ms" : span(ms));
+export const clock = (moment) => new Date(moment).toLocaleTimeString([], { hour12: false });
+export const day = (moment) => new Date(moment).toLocaleDateString([], { day: "numeric", month: "short" });
+export const listed = (all) => all.slice(0, PLACES_MAX).join(", ") + (all.length > PLACES_MAX ? ` and ${all.length - PLACES_MAX} more` : "");

@@ -1,0 +1,196 @@
+//! Builds the live view's message about backends: counts that cover all of them, and the rows that matter most.
+
+use std::collections::BTreeMap;
+
+use phalanx::lb::DrainAnswer;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::client::protocol::{BackendList, BackendRow};
+
+/// Backends sent. Each has an entry for every balancer.
+const BACKENDS_MAX: usize = 500;
+
+#[derive(Serialize)]
+struct BackendsMessage {
+    #[serde(flatten)]
+    list: BackendList,
+    count: usize,
+    ready: usize,
+    /// The backends that match the page's filter.
+    matching: usize,
+    pools: Value,
+}
+
+#[derive(Default, Serialize)]
+struct PoolCounts<'a> {
+    /// `None` for the backends without a pool.
+    name: Option<&'a String>,
+    ready: usize,
+    count: usize,
+    matching: usize,
+    /// The backends that are not ready, by condition.
+    conditions: BTreeMap<String, usize>,
+    /// By node, and then by balancer. Those that do not answer are left out.
+    at: BTreeMap<&'a str, BTreeMap<&'a str, CountsAtBalancer>>,
+}
+
+#[derive(Default, Serialize)]
+struct CountsAtBalancer {
+    count: usize,
+    failing: usize,
+    /// The backends that do not fail, but that the balancer keeps out.
+    out: usize,
+}
+
+/// The first backends, with counts that cover all of them. `words` is the page's filter, in lower case.
+pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
+    list.backends = most_wanted_first(list.backends, words);
+    let count = list.backends.len();
+    let ready = list.backends.iter().filter(|backend| backend.is_ready()).count();
+    let matching = list.backends.partition_point(|backend| matches(backend, words));
+    let pools = json!(pools(&list.backends, matching));
+    list.backends.truncate(BACKENDS_MAX);
+    for backend in &mut list.backends {
+        let condition = backend.condition();
+        backend.rest.insert("condition".into(), condition.into());
+    }
+    json!(BackendsMessage { list, count, ready, matching, pools })
+}
+
+/// Puts the filter's matches first, and then the troubled backends.
+///
+/// Pools and conditions take turns, so that a thousand dead backends hide neither another pool nor a drain.
+fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<BackendRow> {
+    let mut turns = BTreeMap::<_, usize>::new();
+    let mut ranked = Vec::new();
+    for backend in backends {
+        let class = (!matches(&backend, words), backend.is_ready(), !has_remark(&backend));
+        let turn = turns.entry((class, backend.pools.first().cloned(), backend.condition())).or_default();
+        *turn += 1;
+        ranked.push((class, *turn, backend));
+    }
+    ranked.sort_by_key(|(class, turn, _)| (*class, *turn));
+    ranked.into_iter().map(|(.., backend)| backend).collect()
+}
+
+/// Whether each word is part of one of the backend's fields. `page/backends.js` has the same rule.
+fn matches(backend: &BackendRow, words: &[String]) -> bool {
+    if words.is_empty() {
+        return true;
+    }
+    let mut fields = vec![backend.name.clone(), backend.condition()];
+    fields.extend(backend.pools.iter().chain(&backend.entry.zone).chain(&backend.entry.address).cloned());
+    if backend.entry.address.is_none() {
+        let servers = backend.balancers.iter().flat_map(|at| &at.servers);
+        fields.extend(servers.filter_map(|server| server.address).map(|address| address.to_string()));
+    }
+    let mut answers = backend.balancers.iter().filter_map(|at| at.answer.as_ref());
+    if answers.any(|answer| matches!(answer, DrainAnswer::Unknown { .. })) {
+        fields.push("unknown".into());
+    }
+    let text = fields.join(" ").to_lowercase();
+    words.iter().all(|word| text.contains(word))
+}
+
+fn has_remark(backend: &BackendRow) -> bool {
+    let mut balancers = backend.balancers.iter();
+    !backend.why.is_empty()
+        || balancers.any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
+}
+
+/// Counts the backends of each pool. The first `matching` backends match the filter.
+///
+/// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has that length.
+fn pools(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
+    let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
+    for (place, backend) in backends.iter().enumerate() {
+        for name in backend.pools.iter().map(Some).chain(backend.pools.is_empty().then_some(None)) {
+            if place < BACKENDS_MAX || pools.len() < BACKENDS_MAX || pools.contains_key(&name) {
+                let pool = pools.entry(name).or_insert_with(|| PoolCounts { name, ..PoolCounts::default() });
+                pool.add(backend);
+                pool.matching += usize::from(place < matching);
+            }
+        }
+    }
+    pools.into_values().collect()
+}
+
+impl<'a> PoolCounts<'a> {
+    fn add(&mut self, backend: &'a BackendRow) {
+        self.count += 1;
+        if backend.is_ready() {
+            self.ready += 1;
+        } else {
+            *self.conditions.entry(backend.condition()).or_default() += 1;
+        }
+        for at in backend.balancers.iter().filter(|at| !at.silent) {
+            let is_elsewhere =
+                self.name.is_some_and(|pool| at.servers.iter().all(|server| server.pool != *pool));
+            if is_elsewhere && !at.servers.is_empty() {
+                continue;
+            }
+            let counts = self.at.entry(&at.node_id).or_default().entry(&at.balancer).or_default();
+            counts.count += 1;
+            if at.is_failing() {
+                counts.failing += 1;
+            } else if at.obeys || at.why_unused().is_some() {
+                counts.out += 1;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backends(count: usize, pool: &str, state: &str, balancers: &Value) -> Vec<Value> {
+        let backend = |number| {
+            let name = format!("{pool}-{number}");
+            json!({ "name": name, "state": state, "pools": [pool], "balancers": balancers })
+        };
+        (0..count).map(backend).collect()
+    }
+
+    fn message_of(groups: &[Vec<Value>], words: &[String]) -> Value {
+        message(serde_json::from_value(json!({ "backends": groups.concat() })).unwrap(), words)
+    }
+
+    fn has(message: &Value, name: &str) -> bool {
+        message["backends"].as_array().unwrap().iter().any(|backend| backend["name"] == name)
+    }
+
+    #[test]
+    fn pools_count_the_backends_that_are_left_out() {
+        let works = json!([{ "node_id": "lb-1", "balancer": "nginx" }]);
+        let kept = json!([{ "node_id": "lb-1", "balancer": "nginx", "kept": true }]);
+        let groups = [backends(BACKENDS_MAX, "web", "ready", &works), backends(2, "web", "ready", &kept)];
+        let message = message_of(&groups, &[]);
+        let count = BACKENDS_MAX + 2;
+        assert_eq!(message["backends"].as_array().unwrap().len(), BACKENDS_MAX);
+        assert_eq!(message["backends"][0]["condition"], "failing");
+        assert_eq!(message["ready"], BACKENDS_MAX);
+        assert_eq!(message["count"], count);
+        let pool = json!({
+            "name": "web", "ready": BACKENDS_MAX, "count": count, "matching": count, "conditions": { "failing": 2 },
+            "at": { "lb-1": { "nginx": { "count": count, "failing": 2, "out": 0 } } },
+        });
+        assert_eq!(message["pools"], json!([pool]));
+    }
+
+    #[test]
+    fn many_dead_backends_hide_neither_another_pool_nor_a_match() {
+        let none = json!([]);
+        let groups = [
+            backends(2 * BACKENDS_MAX, "api", "down", &none),
+            backends(1, "web", "down", &none),
+            backends(1, "auth", "ready", &none),
+        ];
+        let unfiltered = message_of(&groups, &[]);
+        assert!(has(&unfiltered, "web-0") && !has(&unfiltered, "auth-0"));
+        let filtered = message_of(&groups, &["auth".into(), "ready".into()]);
+        assert!(has(&filtered, "auth-0"));
+        assert_eq!(filtered["matching"], 1);
+    }
+}
