@@ -46,7 +46,8 @@ await ending(async () => {
   await shows("the clients are connected", "#balancer-rows", /lb-ams-2\S+\s+ok\s+ams\s+31/);
   backends.find(({ name }) => name === "api-17").server.close();
   await ask("drain", "web-8", "--why", "kernel update");
-  await shows("a backend is down at every balancer", "#verdict", /1 backend down: api-17/);
+  await shows("a backend is down", "#verdict", /1 backend down: api-17/);
+  await until("it fails at every balancer that answers", async () => (await page.locator("#backend-rows .failing").count()) === 11);
   await page.getByRole("button", { name: "web-8", exact: true }).click();
   await shows("the drain is unknown at one balancer", "#backend-rows", /Unknown at lb-fra-3.*: drained/s);
   await shows("all are alive", "#verdict", /All 12 nodes alive/);
