@@ -88,7 +88,7 @@ impl AtBalancer {
 
 /// The backends of the fleet, of each pool and of each zone, counted by readiness.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct BackendCensus {
     all: ReadinessCounts,
     pools: BTreeMap<String, ReadinessCounts>,
     zones: BTreeMap<String, ReadinessCounts>,
@@ -102,7 +102,7 @@ struct ReadinessCounts {
     down: usize,
 }
 
-impl Census {
+impl BackendCensus {
     pub(super) fn of(rows: &[BackendRow]) -> Self {
         let mut census = Self::default();
         for row in rows {
@@ -242,8 +242,8 @@ mod tests {
     }
 
     /// Counts groups of backends, each with its size, pool and zone.
-    fn census(groups: &[(usize, Readiness, &str, &str)]) -> Census {
-        let mut census = Census::default();
+    fn census(groups: &[(usize, Readiness, &str, &str)]) -> BackendCensus {
+        let mut census = BackendCensus::default();
         for &(size, readiness, pool, zone) in groups {
             for _ in 0..size {
                 census.add(readiness, [pool], Some(zone));

@@ -6,7 +6,7 @@ use super::{
     answers::{BackendRow, BalancerRow, Summary, SummaryLevel as Level},
     balancers::{self, no_backend_in},
     certificates,
-    readiness::{Census, Readiness},
+    readiness::{BackendCensus, Readiness},
     roles, roll, sources,
 };
 use crate::{
@@ -33,7 +33,7 @@ struct Seen {
     /// The alive members without a direct path, each with the member that reaches it.
     reached_through: BTreeMap<String, String>,
     backends: Vec<(String, BackendState)>,
-    census: Census,
+    census: BackendCensus,
     /// The other nodes' frozen and observing balancers count too; this node's are in `local`.
     balancers: Vec<BalancerRow>,
     /// The listed pools that no balancer has.
@@ -79,10 +79,10 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
 
 /// Summarises with the counts of a list of all backends, so that the two agree when they are shown together.
 pub(super) fn of_list(cluster: &Cluster, fleet: &Fleet, backends: &[BackendRow]) -> Summary {
-    summarise(cluster, Some(fleet), Some(Census::of(backends)))
+    summarise(cluster, Some(fleet), Some(BackendCensus::of(backends)))
 }
 
-fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<Census>) -> Summary {
+fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<BackendCensus>) -> Summary {
     if cluster.status() != Status::Running {
         let mut line = SummaryLine::default();
         line.add(Level::Bad, format!("this node is {}: its view is out of date", cluster.status()));
@@ -427,8 +427,8 @@ mod tests {
         all.enumerate().map(|(at, (status, _, zone))| (format!("lb-{at}"), *status, (*zone).into())).collect()
     }
 
-    fn census(backends: &[(&str, BackendState)]) -> Census {
-        let mut census = Census::default();
+    fn census(backends: &[(&str, BackendState)]) -> BackendCensus {
+        let mut census = BackendCensus::default();
         for (_, state) in backends {
             census.add(Readiness::of_state(*state), ["web"], None);
         }
