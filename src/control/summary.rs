@@ -318,7 +318,8 @@ impl Reported {
     /// How widely a backend fails, if some record says so. The records do not say which balancers lack a backend, so it
     /// is down only if it fails at every node with a balancer.
     fn failure(&self, view: &BackendView, records: &BalancerRecords) -> Option<Readiness> {
-        let may_be_kept = view.held.is_some() || self.kept.contains(&view.name);
+        let may_be_kept =
+            view.held.is_some() || view.state == BackendState::Down || self.kept.contains(&view.name);
         let is_kept =
             may_be_kept && records.current().any(|(node, _)| records.is_kept_at(node.as_str(), view));
         if !is_kept && !self.failing.contains_key(&view.name) {

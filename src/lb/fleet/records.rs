@@ -106,11 +106,12 @@ impl BalancerRecords {
         })
     }
 
-    /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this node's floor decides.
+    /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this node's verdict decides.
     pub(crate) fn is_kept_at(&self, node: &str, view: &BackendView) -> bool {
         let Some(record) = self.0.get(node).and_then(MemberRecord::current) else { return false };
         let is_held = view.held.as_ref().is_some_and(|held| held.cause == HoldCause::Health);
-        record.kept.contains(&view.name) || (is_held && record.may_omit_kept())
+        let fails_here = is_held || view.state == BackendState::Down;
+        record.kept.contains(&view.name) || (fails_here && record.may_omit_kept())
     }
 
     /// Takes this node's own verdict out of a view, and says instead where a floor keeps the backend although it fails.
