@@ -71,7 +71,8 @@ fn sections(help: &str) -> String {
             continue;
         };
         roff.control("SH", [heading.to_uppercase().as_str()]).control("nh", []).control("na", []);
-        // A line with a deeper indent continues the one before it.
+        // A line continues the one before it if that ends with a backslash, or if it has a deeper indent.
+        let items = items.replace("\\\n    ", "");
         for item in items.replace("\n     ", " ").lines() {
             roff.control("PP", []).text([roman(item.trim())]);
         }

@@ -472,6 +472,7 @@ mod tests {
     /// The arguments of each example in a command's help, up to the first operator of the shell.
     fn examples(command: &Command) -> Vec<Vec<String>> {
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let help = help.replace("\\\n", "");
         let lines = help.lines().skip_while(|line| !matches!(*line, "Example:" | "Examples:"));
         lines.filter(|line| line.starts_with("  phalanx ")).map(arguments).collect()
     }
