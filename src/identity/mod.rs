@@ -31,7 +31,7 @@ mod rights;
 mod save;
 mod signer;
 pub(crate) mod spiffe;
-mod term;
+pub(crate) mod term;
 mod trust;
 mod units;
 mod x509;

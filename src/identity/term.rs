@@ -97,7 +97,7 @@ impl Ending {
 }
 
 /// The yearly step for an issuer, which also renews the certificate of its agent.
-pub(super) fn issuer_cure(name: &str) -> String {
+pub(crate) fn issuer_cure(name: &str) -> String {
     format!(
         "run phalanx issuer renew {name} --out DIR at the CA, copy the files to the issuer, and restart it"
     )

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     IssuerInfo, NodeId, NodeStatus, Options, Value,
     driver::{Driver, running::Running},
-    identity::Trust,
+    identity::{Trust, spiffe::zone_fault, term::issuer_cure},
     proto::time::wall_ms,
     types::built_in::BuiltIn,
     util::{clock, sync::lock},
@@ -38,10 +38,18 @@ const REMINDER: Duration = Duration::from_secs(24 * 3_600);
 pub(crate) struct IssuerNotice {
     /// The warning of the issuer's end. Only earlier releases show the text, which any member could have written.
     pub(crate) ending: Option<String>,
-    /// The time of that end, in milliseconds since 1970. Earlier releases omit it.
+    /// The time of that end, in milliseconds since 1970, and the issuer's name. Earlier releases omit both.
     pub(crate) ends_at_ms: Option<u64>,
+    pub(crate) name: Option<String>,
     /// Hosts that have enrolled, and have not joined.
     pub(crate) absent: Vec<NodeId>,
+}
+
+impl IssuerNotice {
+    /// Says how to renew the issuer. A name that no issuer could have is left out.
+    pub(crate) fn cure(&self) -> String {
+        issuer_cure(self.name.as_deref().filter(|name| zone_fault(name).is_none()).unwrap_or("NAME"))
+    }
 }
 
 /// The hosts that have enrolled here, until they are members.
@@ -99,7 +107,8 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         let absent = awaited.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
         let ending = issuer.warning(now);
         let ends_at_ms = ending.as_ref().map(|_| wall_ms(issuer.not_after));
-        let notice = IssuerNotice { ending, ends_at_ms, absent };
+        let name = ending.as_ref().map(|_| issuer.name.clone());
+        let notice = IssuerNotice { ending, ends_at_ms, name, absent };
         if let Some(reason) = &notice.ending
             && now >= next_reminder
         {
