@@ -153,6 +153,7 @@ async fn an_agent_that_cannot_see_envoys_sockets_goes_by_its_counters_and_says_s
     host.waits("web-2", &["1 open"]);
     request.finish().await;
     super::containers::is_drained_but_not_proved(&host, 1, "sees no process of Envoy").await;
+    assert!(host.run(&["drain", "web-2", "--wait", "120"]).contains(BY_COUNTERS));
     host.program.stop().await;
     host.is_unknown("web-1", "Envoy does not answer");
 }

@@ -319,7 +319,12 @@ impl Bridge {
             view.old_workers.insert(name.clone(), untold(worker));
         }
         let testimony = decide(facts);
-        let is_pending = !matches!(testimony, Testimony::Drained { .. });
+        let mut is_pending = !matches!(testimony, Testimony::Drained { .. });
+        // Nodes of every release let a note on old workers hold a strict wait, and no other.
+        if !is_pending && let Some(unseen) = self.witness.unseen() {
+            view.old_workers.insert(name.clone(), unseen.clone());
+            is_pending = true;
+        }
         let (notes, text) = match testimony {
             Testimony::Drained { caveat } => (&mut view.caveats, caveat),
             Testimony::DrainedButFor(worker) => (&mut view.old_workers, Some(worker)),

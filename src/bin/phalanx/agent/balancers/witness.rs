@@ -7,7 +7,7 @@
 //! 3. No process lives that began before the order and could not be told. Such an *old worker* can always send one more
 //!    request: a retry, or an upload that it has buffered.
 //!
-//! An agent that cannot see the balancer's processes proves neither of the last two.
+//! An agent that cannot see the balancer's processes proves neither of the last two, so a strict wait goes on.
 
 #[cfg(test)]
 mod tests;
@@ -34,8 +34,6 @@ pub(super) enum Gate {
     Closed,
     /// No request can begin, by evidence that proves less than usual; the text says why.
     Unproven(String),
-    /// The balancer seems to have the order, but the agent cannot see its processes; the text has the remedy.
-    Unseen(String),
     /// Requests can begin; the text says why they can in spite of an order.
     Open(Option<String>),
     /// The balancer refuses the order, or cannot tell; the text is the cause.
@@ -44,7 +42,7 @@ pub(super) enum Gate {
 
 impl Gate {
     pub(super) const fn is_closed(&self) -> bool {
-        matches!(self, Self::Closed | Self::Unproven(_) | Self::Unseen(_))
+        matches!(self, Self::Closed | Self::Unproven(_))
     }
 }
 
@@ -77,7 +75,7 @@ pub(super) enum Testimony {
     Drained {
         caveat: Option<String>,
     },
-    /// Only a strict wait goes on: a quiet old worker is left, or the processes are unseen. The text says which.
+    /// Only a quiet old worker is left, which the text names.
     DrainedButFor(String),
     Open {
         why: Option<String>,
@@ -88,15 +86,14 @@ pub(super) enum Testimony {
 }
 
 pub(super) fn decide(facts: DrainFacts) -> Testimony {
-    let if_idle = match facts.gate {
+    let caveat = match facts.gate {
         Gate::Unknown(because) => return Testimony::Unknown { because },
         Gate::Open(why) => return Testimony::Open { why },
-        Gate::Unseen(remedy) => Testimony::DrainedButFor(remedy),
-        Gate::Unproven(caveat) => Testimony::Drained { caveat: Some(caveat) },
-        Gate::Closed => Testimony::Drained { caveat: None },
+        Gate::Unproven(caveat) => Some(caveat),
+        Gate::Closed => None,
     };
     let Some((worker, quiet)) = facts.old_worker else {
-        return if facts.open > 0 { Testimony::Open { why: None } } else { if_idle };
+        return if facts.open > 0 { Testimony::Open { why: None } } else { Testimony::Drained { caveat } };
     };
     let text = untold(worker);
     if facts.open > 0 {
@@ -154,6 +151,11 @@ impl Witness {
         !self.census.old.is_empty()
     }
 
+    /// The reason why the last census may lack processes. No answer is a proof then.
+    pub(super) const fn unseen(&self) -> Option<&String> {
+        self.census.unseen.as_ref()
+    }
+
     /// Forgets the drains that have ended. Their processes may use the backend again.
     pub(super) fn keep_drains(&mut self, stands: impl Fn(&str) -> bool) {
         self.drains.retain(|target, _| stands(target));
@@ -162,7 +164,7 @@ impl Witness {
     /// Completes the facts that a driver has read from the serving process with those of the last census.
     pub(super) fn complete(&mut self, target: &str, facts: &mut DrainFacts) {
         let Some(now) = self.counted_at else { return };
-        let Census { current, old, fault, unseen, .. } = &self.census;
+        let Census { current, old, fault, .. } = &self.census;
         let workers = self.drains.entry(target.into()).or_default();
         let is_closed = facts.gate.is_closed();
         // A census with a fault may lack a process that has the order.
@@ -179,9 +181,6 @@ impl Witness {
         }
         let latest = workers.quiet_since.iter().max_by_key(|(_, since)| **since);
         facts.old_worker = latest.map(|(id, since)| (*id, now - *since));
-        if let (Some(unseen), Gate::Closed | Gate::Unproven(_)) = (unseen, &facts.gate) {
-            facts.gate = Gate::Unseen(unseen.clone());
-        }
         if let Some(fault) = fault {
             facts.gate = facts.gate.clone().max(Gate::Unknown(fault.clone()));
         }

@@ -26,8 +26,7 @@ pub(super) fn unread(pool: &str) -> String {
 pub(super) const BY_COUNTERS: &str = "only Envoy's own counters were read, which miss a request that waits for its \
     connection or began before a change of its cluster or zone";
 
-pub(super) const UNSEEN: &str = "the agent sees no process of Envoy, whose own counters can miss a request; \
-    run the agent in Envoy's PID namespace";
+pub(super) const UNSEEN: &str = "the agent sees no process of Envoy; run the agent in Envoy's PID namespace";
 
 impl Envoy {
     /// Reports the facts on each backend. `fault` says why the files cannot be written.
@@ -73,6 +72,7 @@ impl Envoy {
     fn take_census(&mut self) {
         self.processes.search(&self.settings.endpoints);
         let mut census = self.processes.census().unwrap_or_default();
+        census.unseen = self.processes.is_none().then(|| UNSEEN.into());
         census.open.retain(|upstream| !self.has_endpoint(upstream.remote));
         for PoolFile { pool, .. } in self.pools.values() {
             let is_listed = |address| pool.listed.iter().any(|target| target.address == Some(address));
@@ -136,9 +136,7 @@ impl Envoy {
             return trouble.cloned().map_or(Gate::Open(None), Gate::Unknown);
         }
         let address = target.and_then(|target| target.address);
-        if self.processes.is_none() {
-            Gate::Unseen(UNSEEN.into())
-        } else if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
+        if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
             Gate::Closed
         } else {
             Gate::Unproven(BY_COUNTERS.into())

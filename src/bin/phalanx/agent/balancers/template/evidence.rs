@@ -122,7 +122,8 @@ impl Program {
     }
 
     fn gate(&self, name: &str, lag: Option<&String>) -> Gate {
-        if let Some(lack) = self.settings.lack_of_evidence() {
+        let settings = &self.settings;
+        if let Some(lack) = settings.lack_of_evidence() {
             Gate::Unknown(lack)
         } else if self.trials.ignores(name) {
             Gate::Unknown(
@@ -132,6 +133,11 @@ impl Program {
             lag.cloned().map_or(Gate::Open(None), Gate::Unknown)
         } else if self.trials.unaddressed.contains(name) {
             self.gate_without_address()
+        } else if settings.process.is_none() && settings.command.is_none() && settings.loaded.is_none() {
+            Gate::Unproven(
+                "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`"
+                    .into(),
+            )
         } else {
             Gate::Closed
         }
@@ -143,7 +149,7 @@ impl Program {
             "its address is not known, so its connections cannot be counted; list it with its address";
         match (self.finder.is_nginx, self.bridge.witness.has_old_workers(), &self.settings.process) {
             (true, false, _) => Gate::Closed,
-            (false, _, None) => Gate::Unseen(UNCOUNTED.into()),
+            (false, _, None) => Gate::Unproven(UNCOUNTED.into()),
             _ => Gate::Unknown(UNCOUNTED.into()),
         }
     }

@@ -97,13 +97,6 @@ fn a_backend_is_drained_only_if_all_three_facts_hold() {
 }
 
 #[test]
-fn unseen_processes_prove_no_drain_and_hide_no_connection() {
-    let unseen = |open| DrainFacts { gate: Gate::Unseen("remedy".into()), open, old_worker: None };
-    assert_eq!(decide(unseen(0)), Testimony::DrainedButFor("remedy".into()));
-    assert_eq!(decide(unseen(1)), Testimony::Open { why: None });
-}
-
-#[test]
 fn an_old_worker_is_passed_after_30_s_without_a_connection_to_this_backend() {
     let mut balancer = Model::new();
     balancer.reload();
