@@ -113,17 +113,30 @@ async fn an_haproxy_of_which_the_agent_has_only_the_socket_proves_no_drain() {
     is_drained_but_not_proved(&host, 0, "set `master`").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connection() {
-    let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await.filter(|_| has_containers()) else {
-        return;
-    };
-    let kept =
-        host.program.table.lines().filter(|line| !line.starts_with("check") && !line.starts_with("command"));
-    host.program.table = kept.collect::<Vec<_>>().join("\n") + "\ncommand = 'kill -HUP $(cat nginx.pid)'\n";
+/// Starts nginx with an agent that may not look into its master. `settings` continue the template's table.
+async fn nginx_with_agent_as_nobody(settings: &str) -> Option<Host> {
+    let mut host = Host::new(|desk, _| Program::nginx(desk)).await.filter(|_| has_containers())?;
+    host.program.table = format!(
+        "[[template]]\nname = 'nginx'\nprocess = 'nginx'\nsource = 'upstream.conf.tmpl'\n\
+         target = 'upstream.conf'\ncommand = 'kill -HUP $(cat nginx.pid)'\n{settings}\n"
+    );
     host.agent_wrapper = &AS_NOBODY;
     std::os::unix::fs::chown(host.desk.dir.path(), Some(65534), None).unwrap();
     host.start(2).await;
+    Some(host)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connection() {
+    let Some(host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'").await else { return };
+    host.settle().await;
     let _monitor = TcpStream::connect(host.backends[0].address).unwrap();
     host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_second_nginx_that_the_agent_cannot_tell_from_its_own_is_no_stop() {
+    let Some(host) = nginx_with_agent_as_nobody("").await else { return };
+    let Some(_second) = nginx_with_agent_as_nobody("").await else { return };
+    host.is_unknown("web-1", "set `pid-file`");
 }

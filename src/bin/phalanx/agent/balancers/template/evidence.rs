@@ -107,7 +107,10 @@ impl Program {
     /// Reports that no process of the program runs. Until one has, `process` may as well be wrong.
     fn report_absence(&mut self, lag: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
-        if !self.finder.has_run {
+        if self.finder.is_ambiguous {
+            let why = "several nginx run whose configurations the agent cannot read; set `pid-file`";
+            self.bridge.report_silence(BalancerCondition::Unreachable, why);
+        } else if !self.finder.has_run {
             let why = format!(
                 "the agent has seen no process {process:?} that reads {}; for containers, see docs/containers.md",
                 self.settings.target.display()

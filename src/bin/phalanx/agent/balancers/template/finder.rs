@@ -39,6 +39,8 @@ pub(super) struct Finder {
     found: Vec<HostProcess>,
     /// This run of the agent has seen the program.
     pub(super) has_run: bool,
+    /// The last search has met several nginx whose configurations cannot be read, so any of them may be the program.
+    pub(super) is_ambiguous: bool,
 }
 
 impl Finder {
@@ -167,7 +169,9 @@ impl Finder {
             }
         }
         // A lone nginx whose configuration cannot be read counts, unless the agent has known another.
-        if unreadable.len() == 1 && self.masters.is_empty() && self.orphaned.is_empty() {
+        let knows_none = self.masters.is_empty() && self.orphaned.is_empty();
+        self.is_ambiguous = knows_none && unreadable.len() > 1;
+        if knows_none && unreadable.len() == 1 {
             return unreadable.into_iter().collect();
         }
         self.masters.keys().copied().collect()
