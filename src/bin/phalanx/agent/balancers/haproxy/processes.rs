@@ -58,9 +58,15 @@ impl WorkerAnswer {
     }
 }
 
-/// Whether a process has a configuration on its command line, as HAProxy has under any name.
-fn is_haproxy(process: &HostProcess) -> bool {
-    process.words().iter().any(|word| word == "-f" || word == "--")
+/// Whether a command line names a configuration, as that of HAProxy does under any name.
+fn is_haproxy(words: &[String]) -> bool {
+    words.iter().any(|word| word == "-f" || word == "--")
+}
+
+/// Whether the process that has opened a socket is HAProxy, and no relay. A master executes itself again just as its new
+/// worker begins to answer, and has no command line meanwhile.
+fn is_own_listener(words: &[String]) -> bool {
+    words.is_empty() || is_haproxy(words)
 }
 
 /// The ids of the workers that a process was started to replace.
@@ -83,19 +89,19 @@ impl HaProxyProcesses {
     pub(super) async fn replace(&mut self, new: u32, settings: &HaProxySettings) -> Option<HostProcess> {
         self.master.clone_from(&settings.master);
         // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
-        let mut ids = vec![new];
+        let mut found = Vec::from_iter(HostProcess::of(new).filter(|it| is_haproxy(&it.words())));
         for socket in self.master.iter().chain([&settings.socket]) {
-            ids.extend(listener(socket).await);
+            let opener = listener(socket).await.and_then(HostProcess::of);
+            found.extend(opener.filter(|it| is_own_listener(&it.words())));
         }
-        self.search(ids, new);
+        self.search(found, new);
         let worker = self.visible.get(&new).copied();
         self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
         worker
     }
 
-    /// Adds the processes of these ids, and then the masters, workers, predecessors and successors of the known ones.
-    fn search(&mut self, ids: Vec<u32>, current: u32) {
-        let found = ids.into_iter().filter_map(HostProcess::of).filter(is_haproxy);
+    /// Adds the `found` processes, and then the masters, workers, predecessors and successors of the known ones.
+    fn search(&mut self, found: Vec<HostProcess>, current: u32) {
         let mut family: BTreeSet<_> =
             self.visible.values().copied().filter(|it| it.is_alive()).chain(found).collect();
         let name = family.first().map(|process| process.name());
@@ -249,6 +255,12 @@ fn ids_under(processes: &str, title: &str) -> BTreeSet<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_master_that_is_executing_itself_is_recognised_and_a_relay_is_not() {
+        assert!(is_own_listener(&[]) && is_own_listener(&["lb", "-W", "-f", "lb.cfg"].map(String::from)));
+        assert!(!is_own_listener(&["socat", "unix-listen:lb.sock"].map(String::from)));
+    }
 
     #[test]
     fn the_master_process_tells_which_workers_are_old() {
