@@ -138,7 +138,6 @@ use crate::{
 };
 
 /// The type in which nodes with roles on publish their setting.
-#[cfg(feature = "control")]
 /// How long `start` waits for a seed to answer.
 const FIRST_ROUND: Duration = Duration::from_secs(2);
 const READ_MAX: Duration = Duration::from_secs(10);
