@@ -137,7 +137,6 @@ use crate::{
     util::{clock, sync::lock},
 };
 
-/// The type in which nodes with roles on publish their setting.
 /// How long `start` waits for a seed to answer.
 const FIRST_ROUND: Duration = Duration::from_secs(2);
 const READ_MAX: Duration = Duration::from_secs(10);

@@ -124,6 +124,7 @@ impl StateType {
     }
 }
 
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
 impl BuiltIn {
     /// The type, with its kind.
     #[must_use]

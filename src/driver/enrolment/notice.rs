@@ -47,6 +47,7 @@ pub(crate) struct IssuerNotice {
 
 impl IssuerNotice {
     /// Says how to renew the issuer. A name that no issuer could have is left out.
+    #[cfg_attr(not(all(feature = "control", unix)), allow(dead_code, reason = "only the summary says it"))]
     pub(crate) fn cure(&self) -> String {
         issuer_cure(self.name.as_deref().filter(|name| zone_fault(name).is_none()).unwrap_or("NAME"))
     }
