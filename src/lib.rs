@@ -52,8 +52,7 @@
 //!
 //! # Logging
 //!
-//! A node logs through `tracing`. A warning asks you to act, and its field `error`, `fault` or `reason` has the cause. A
-//! recurring warning is repeated after one minute, again after ten more, and then hourly. Its field `times` has the count.
+//! A node logs through `tracing`. `docs/operating.md` explains the levels, and the fields of a warning.
 //!
 //! Programs can rely on the following lines and spans. All have the field `node`. Lines and spans about a peer add `peer`, and
 //! its `zone` if it has one.
@@ -85,23 +84,7 @@
 //! are `what`, `who`, `node_id`, `why`, `timestamp` and `text`. An agent that starts does not log the orders that it finds in
 //! force.
 //!
-//! # Features
-//!
-//! | feature | default | |
-//! |---|---|---|
-//! | `aws-lc-rs` | yes | the cryptography, with the post-quantum key exchange X25519MLKEM768 |
-//! | `ring` | | cryptography by `ring`, without that key exchange; use with `default-features = false` |
-//! | `authority` | yes | [`certs::Authority`]: a private CA that issues, renews and revokes; tokens, enrolment and self-renewal |
-//! | `cli` | | the command line `phalanx` for certificates |
-//! | `agent` | | adds a standalone node to the command line, and the commands that control it |
-//! | `control` | | `phalanx::control`: the agent's socket in your program, for the commands that talk to it |
-//! | `srv` | | seeds found by DNS service records |
-//! | `tower` | | services for axum, hyper and tonic: `lb::PoolClient` for clients, `lb::LimitLayer` for servers |
-//! | `metrics` | | `phalanx::metrics`: counters, gauges and histograms through the `metrics` crate |
-//! | `ui` | | the agent with a live view in a browser |
-//! | `envoy-limits` | | the agent as Envoy's rate limit service |
-//! | `testing` | | `phalanx::testing`: whole clusters in one test, on paused time |
-
+#![doc = include_str!("../docs/features.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
