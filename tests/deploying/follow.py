@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import later
+import nginx
 import package
 import pods
 from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
@@ -32,6 +33,7 @@ PROGRAMS = [
     "kube-apiserver",
     "kubectl",
     "man",
+    "nginx",
     "openssl",
     "pgrep",
     "prometheus",
@@ -84,6 +86,7 @@ class Deployment:
         self.page.finish()
         later.troubleshoot(self.hosts)
         later.add_rebuild_and_retire(self.hosts)
+        nginx.follow(self.newcomer)
         package.check_removal(self.balancers[0])
         package.check_sample(self.desk)
         print("ok  remove, reinstall and purge keep the key; the sample keeps its state", flush=True)

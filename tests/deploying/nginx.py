@@ -1,0 +1,51 @@
+"""Follows the section nginx of docs/templates.md, with its systemd drop-in, on a host that is a cluster of its own."""
+
+import re
+
+from hosts import ROOT, Host, expect, until
+from traffic import all_use
+
+PORT = 8080
+NODE = """[cluster]
+enabled = true
+bind-address = "127.0.0.1"
+state-dir = "/var/lib/phalanx"
+persist-state = true
+tls = { ca = "ca.pem", cert = "cert.pem", key = "key.pem" }
+"""
+SITE = f"server {{ listen {PORT}; location / {{ proxy_pass http://web; }} }}\n"
+
+
+def follow(host: Host) -> None:
+    """Expects the package in the host's folder, and neither an agent nor a balancer."""
+    start_without_template(host)
+    section = (ROOT / "docs/templates.md").read_text().split("\n## nginx\n")[1].split("\n## ")[0]
+    for above, language, code in re.findall(r"([^\n]*)\n\n```(\w+)\n(.*?\n)(?=```)", section, re.DOTALL):
+        if language == "sh":
+            host.sh(code)
+        elif language == "toml":
+            host.path("/etc/phalanx/agent.toml").write_text(NODE + code)
+        else:
+            file = host.path(above.strip("`:"))
+            file.parent.mkdir(exist_ok=True)
+            file.write_text(code)
+
+    until("nginx uses the backends that the agent had saved", lambda: all_use({"web-1", "web-2"}, [host], PORT))
+    # The shell's own connection would hold up the drain if the agent could not tell it from those of nginx.
+    host.sh("exec 3<>/dev/tcp/10.1.1.1/80; phalanx drain web-1 --wait 60 --strict")
+    expect(all_use({"web-2"}, [host], PORT), "nginx obeys the drain")
+    host.sh("systemctl restart nginx; systemctl reload phalanx-agent; phalanx undrain web-1 --wait 60")
+    until("web-1 is back", lambda: all_use({"web-1", "web-2"}, [host], PORT))
+    host.sh("phalanx doctor")
+    print("ok  docs/templates.md: the service drains nginx with the drop-in", flush=True)
+
+
+def start_without_template(host: Host) -> None:
+    """Starts nginx with a fixed backend, and the service as the user phalanx."""
+    host.path("/etc/nginx/conf.d/site.conf").write_text(SITE)
+    host.path("/etc/nginx/conf.d/upstream.conf").write_text("upstream web { server 10.1.1.1:80; }\n")
+    host.sh("dpkg -i phalanx_*.deb; phalanx ca init alone; phalanx node issue nginx-1 --out nginx-1")
+    host.path("/etc/phalanx/agent.toml").write_text(NODE)
+    host.sh("install -m 600 -o phalanx nginx-1/*.pem /etc/phalanx/; systemctl restart nginx phalanx-agent")
+    until("the agent is synced", lambda: host.ask("info")["info"]["synced"])
+    host.sh("for n in 1 2; do phalanx backends add web-$n 10.1.1.$n:80 --pool web; done")
