@@ -26,7 +26,7 @@ def troubleshoot(hosts: dict[str, Host]) -> None:
     balancer.sh(f"{TELL_HAPROXY} 'set server web/web-2 state ready'; phalanx freeze")
     until("web-2 is back", lambda: all_use(ALL, [balancer]))
     operator.sh("phalanx drain web-1 --why 'kernel update'")
-    page.follow("Why does it still get some?")
+    page.follow("Why does a drained backend still get traffic?")
     balancer.sh("phalanx thaw")
     page.follow("Who ordered this, and when?")
 
