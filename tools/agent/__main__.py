@@ -33,7 +33,7 @@ def idle(plan: Plan, agent: Process, balancer: Process | None = None) -> Figures
     figures = {"idle agent, % of a core": own, "agent's memory, MB": megabytes(agent)}
     agent.kill()
     if balancer:
-        figures["its questions in the balancer, % of a core"] = other - shares(plan.idle_seconds / 3, balancer)[0]
+        figures["the agent's queries in the balancer, % of a core"] = other - shares(plan.idle_seconds / 3, balancer)[0]
     return figures
 
 
