@@ -37,6 +37,7 @@ impl Cluster {
         let times = lock(&self.0.wrong_kinds).note(other.clone(), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
+                target: "phalanx::cluster::kinds",
                 fault = %other.missed(),
                 times,
                 advice = "a plain name means a shared type; name the same kind in every call",

@@ -151,7 +151,7 @@ fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
     let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
     let changed = saved.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
     if changed {
-        tracing::info!("this node is {now}");
+        tracing::info!(target: "phalanx::control::backends", "this node is {now}");
     }
     Ok(FreezeState { node_id: service.cluster().node_id().to_string(), frozen, changed })
 }

@@ -320,7 +320,10 @@ impl Journal {
                 Change::Lagged { .. } => false,
             };
             if !is_whole {
-                tracing::debug!("orders came faster than they could be logged");
+                tracing::debug!(
+                    target: "phalanx::control::journal",
+                    "orders came faster than they could be logged"
+                );
             }
         }
     }
@@ -385,7 +388,7 @@ pub(super) async fn keep(service: &Service) {
             Some(OrderSigner { node_id, serial }) => format!("{node_id} (certificate {serial}) signed the "),
             None => String::new(),
         };
-        tracing::info!("{signed}{}", shown::one_line(&text));
+        tracing::info!(target: "phalanx::control::journal", "{signed}{}", shown::one_line(&text));
         let timestamp = moment(at.min(clock::wall_now()));
         let why = why.to_owned();
         let detail = EventDetail::Order { what: line.what, who, why, node_id: node, signer: line.signer };

@@ -116,6 +116,7 @@ impl ControlSocket {
                     Err(error) => {
                         if let Some(times) = failures.note() {
                             tracing::warn!(
+                                target: "phalanx::control::socket",
                                 error = %OneLine(&error),
                                 times,
                                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
@@ -141,6 +142,7 @@ impl ControlSocket {
             };
             if let Some(times) = refusals.note() {
                 tracing::warn!(
+                    target: "phalanx::control::socket",
                     fault,
                     times,
                     advice = "use the agent's user or root, and close unused clients",

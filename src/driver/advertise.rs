@@ -59,6 +59,7 @@ pub(super) async fn resolve_first(advertise: &Advertise, bound: IpAddr) -> Optio
 fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
     if let Host::Name(name) = &advertise.host {
         tracing::warn!(
+            target: "phalanx::driver::advertise",
             name,
             fault,
             times,
@@ -155,6 +156,7 @@ impl Running {
         let was_replaced = self.address_hints.is_given_replaced.swap(true, SeqCst);
         if !was_replaced {
             tracing::warn!(
+                target: "phalanx::driver::advertise",
                 %loopback,
                 advice = "remove advertise-address, or give it an address that other hosts can reach",
                 "advertise-address: other hosts cannot reach a loopback; advertising a detected address"
@@ -251,6 +253,7 @@ impl Running {
         let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
+                target: "phalanx::driver::advertise",
                 %seen,
                 %by,
                 told = %current,
@@ -277,6 +280,7 @@ impl Running {
         if self.read(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
             let zone = zone.unwrap_or_default();
             tracing::warn!(
+                target: "phalanx::driver::advertise",
                 zone,
                 %through,
                 times,
@@ -287,6 +291,7 @@ impl Running {
             let current = self.advertised();
             let seen = self.read(Protocol::seen_elsewhere).flatten().unwrap_or(current);
             tracing::warn!(
+                target: "phalanx::driver::advertise",
                 %peer,
                 %address,
                 %through,

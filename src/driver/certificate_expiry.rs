@@ -49,6 +49,7 @@ pub(super) async fn watch(run: Weak<Running>) {
                  is unknown here; it applies until reload_identity supplies a newer one"
             );
             tracing::warn!(
+                target: "phalanx::driver::certificate_expiry",
                 reason,
                 advice = "publish a new list, and give it to a node as tls.crl",
                 "a revocation list is overdue"
@@ -64,12 +65,14 @@ pub(super) async fn watch(run: Weak<Running>) {
 fn warn(driver: &Driver, ending: &Ending, reason: String) {
     if ending.authority().is_some() {
         tracing::warn!(
+            target: "phalanx::driver::certificate_expiry",
             reason,
             advice = "replace the CA or renew the intermediate, as in docs/certificates.md",
             "the node's certificate authority must be replaced"
         );
     } else {
         tracing::warn!(
+            target: "phalanx::driver::certificate_expiry",
             reason,
             advice = "renew it before peers disconnect this node; that needs no restart",
             "the node's certificate must be renewed"

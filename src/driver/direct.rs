@@ -261,6 +261,7 @@ impl Channels {
             }
             Err(error) => {
                 tracing::warn!(
+                    target: "phalanx::driver::direct",
                     error = %OneLine(&error),
                     advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                     "no runtime for a message handler; it is not called"
@@ -346,6 +347,7 @@ fn note_panic(ended: Result<(), JoinError>, faults: &mut Repeats, panics: &Atomi
     let Ok(payload) = error.try_into_panic() else { return };
     if let Some(times) = faults.note(clock::monotonic()) {
         tracing::warn!(
+            target: "phalanx::driver::direct",
             times,
             advice = "fix the panic; only that call was lost",
             "a message handler panicked; it stays registered"

@@ -148,6 +148,7 @@ impl<T: Publishable> Subscribers<T> {
         });
         if let Err(error) = self.start_thread(&subscriber) {
             tracing::warn!(
+                target: "phalanx::driver::events",
                 error = %OneLine(&error),
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no thread for an event subscriber; its queue may overflow"

@@ -151,7 +151,13 @@ impl TransportHost for RunHost {
 
     fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error) {
         if let Some(run) = self.run() {
-            tracing::debug!(%peer, %address, error = %OneLine(why), "dialling failed");
+            tracing::debug!(
+                target: "phalanx::driver::host",
+                %peer,
+                %address,
+                error = %OneLine(why),
+                "dialling failed"
+            );
             run.remember(peer, |end| {
                 end.dial_error = Some(why.to_string());
                 end.unanswered_at = matches!(why, Error::Unreachable { .. }).then(clock::wall_now);
@@ -229,6 +235,7 @@ impl TransportHost for RunHost {
         let is_new = run.step(|protocol, now| protocol.meet_conflict(node, reason, now));
         if is_new == Some(true) {
             tracing::warn!(
+                target: "phalanx::driver::host",
                 %node,
                 reason,
                 advice = "stop one; if you started only one, revoke its certificate",

@@ -86,7 +86,12 @@ struct Reloaded {
 impl Reloaded {
     fn log(&self) {
         let Self { identity, closed } = self;
-        tracing::info!(closed, %identity, "a new identity is in force");
+        tracing::info!(
+            target: "phalanx::driver::identity_reload",
+            closed,
+            %identity,
+            "a new identity is in force"
+        );
     }
 }
 
@@ -121,7 +126,7 @@ impl Driver {
         drop(updating);
         in_force.log();
         for warning in warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!(target: "phalanx::driver::identity_reload", "{warning}");
         }
         Ok(())
     }
@@ -206,6 +211,7 @@ impl Driver {
     pub(super) fn report_failed_reload(&self, error: &Error) {
         lock(&self.settings).renewals.failed += 1;
         tracing::warn!(
+            target: "phalanx::driver::identity_reload",
             error = %OneLine(&error),
             advice = "correct the files, and reload",
             "identity reload failed; keeping the old identity"
@@ -250,9 +256,14 @@ impl Driver {
         let (judged, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
             ListOutcome::Known => (ListVerdict::Known, None),
             ListOutcome::Bad(error) => {
-                log.push(
-                    move || tracing::debug!(%from, error = %OneLine(&error), "a revocation list was refused"),
-                );
+                log.push(move || {
+                    tracing::debug!(
+                        target: "phalanx::driver::identity_reload",
+                        %from,
+                        error = %OneLine(&error),
+                        "a revocation list was refused"
+                    );
+                });
                 (ListVerdict::Bad, None)
             }
             ListOutcome::News(identity) => match run.trust(&identity, settings.policy) {
@@ -262,7 +273,13 @@ impl Driver {
                         run.saving.lists.set(&identity, settings.given.as_ref());
                     }
                     log.push(move || {
-                        tracing::info!(%from, closed, %identity, "a newer revocation list is in force");
+                        tracing::info!(
+                            target: "phalanx::driver::identity_reload",
+                            %from,
+                            closed,
+                            %identity,
+                            "a newer revocation list is in force"
+                        );
                     });
                     (ListVerdict::News, None)
                 }

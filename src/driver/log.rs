@@ -57,6 +57,7 @@ pub(super) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration, is_ahead: 
         if is_ahead { "ahead of" } else { "behind" }
     );
     tracing::warn!(
+        target: "phalanx::driver::log",
         %node,
         %peer,
         fault,
@@ -68,10 +69,19 @@ pub(super) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration, is_ahead: 
 pub(super) fn orders(node: &NodeId, news: &OrderNews) {
     match news {
         OrderNews::Adopted(ReviewedOrder { state_type, key, writer, deleted, .. }) => {
-            tracing::info!(%node, state_type, key = %OneLine(key), %writer, deleted, "an order was adopted");
+            tracing::info!(
+                target: "phalanx::driver::log",
+                %node,
+                state_type,
+                key = %OneLine(key),
+                %writer,
+                deleted,
+                "an order was adopted"
+            );
         }
         OrderNews::Dropped(SyncableState { state_type, key, source_node: writer, .. }) => {
             tracing::warn!(
+                target: "phalanx::driver::log",
                 %node,
                 %state_type,
                 key = %OneLine(key),
@@ -82,6 +92,7 @@ pub(super) fn orders(node: &NodeId, news: &OrderNews) {
         }
         OrderNews::Withheld(peer) => {
             tracing::warn!(
+                target: "phalanx::driver::log",
                 %node,
                 %peer,
                 advice = "if this node stays unsynced, check its clock; then start an operator, and run `phalanx roles` \
@@ -101,6 +112,7 @@ pub(super) fn message(node: &NodeId, peer: &NodeInfo) -> Span {
 
 pub(super) fn old_state(node: &NodeId, age: Duration) {
     tracing::warn!(
+        target: "phalanx::driver::log",
         %node,
         hours = age.as_secs() / 3_600,
         advice = "if other nodes have run since, stop this one and remove its state file before it reaches them",

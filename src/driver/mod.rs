@@ -546,6 +546,7 @@ impl Driver {
                     && let Err(error) = state_file::write(Arc::clone(&leaving), file.clone()).await
                 {
                     tracing::warn!(
+                        target: "phalanx::driver",
                         fault = file.fault(&error),
                         advice = "check the free space and the permissions of state-dir",
                         "stopping without saving the state file"
@@ -568,6 +569,7 @@ impl Driver {
         });
         if let Err(error) = thread {
             tracing::warn!(
+                target: "phalanx::driver",
                 error = %OneLine(&error),
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no thread for a graceful stop; stopping without a leave"

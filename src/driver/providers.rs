@@ -135,6 +135,7 @@ impl Providers {
             if !worker.rest(end.saturating_duration_since(clock::monotonic())) {
                 let state_type = &worker.state_type;
                 tracing::warn!(
+                    target: "phalanx::driver::providers",
                     %state_type,
                     advice = "return from its calls within half a second, or expect it to outlive `stop`",
                     "a provider is still in a call; stopping without waiting for it"
@@ -294,6 +295,7 @@ impl Worker {
     pub(super) fn start_thread(self: &Arc<Self>) {
         if let Err(error) = self.ensure_thread() {
             tracing::warn!(
+                target: "phalanx::driver::providers",
                 error = %OneLine(&error),
                 state_type = %self.state_type,
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
@@ -512,6 +514,7 @@ impl Worker {
         lock(&self.quarantine).set_aside(record);
         let SyncableState { state_type, key, source_node, version, .. } = record;
         tracing::warn!(
+            target: "phalanx::driver::providers",
             %state_type,
             key,
             %source_node,
@@ -552,7 +555,12 @@ impl Worker {
         if refused > 0 {
             self.counters.rejected.fetch_add(refused as u64, SeqCst);
             let state_type = &self.state_type;
-            tracing::debug!(%state_type, refused, "a provider offered records of other types or nodes, or no key");
+            tracing::debug!(
+                target: "phalanx::driver::providers",
+                %state_type,
+                refused,
+                "a provider offered records of other types or nodes, or no key"
+            );
         }
         if self.hand_over(&records) {
             *last = digest;
@@ -587,6 +595,7 @@ impl Worker {
                 if let Some(times) = times {
                     let state_type = &self.state_type;
                     tracing::warn!(
+                        target: "phalanx::driver::providers",
                         %state_type,
                         error = %OneLine(&error),
                         times,

@@ -109,7 +109,7 @@ impl Driver {
         }
         changes.extend(renewed?);
         for warning in &checked.warnings {
-            tracing::warn!("{}", OneLine(warning));
+            tracing::warn!(target: "phalanx::driver::reconfigure", "{}", OneLine(warning));
         }
         let setup = Arc::new(setup);
         *write(&self.setup) = Arc::clone(&setup);
@@ -124,7 +124,11 @@ impl Driver {
             self.switch(switch, on);
         }
         for change in &changes {
-            tracing::info!(change = %OneLine(change), "a setting has changed");
+            tracing::info!(
+                target: "phalanx::driver::reconfigure",
+                change = %OneLine(change),
+                "a setting has changed"
+            );
         }
         #[cfg(feature = "authority")]
         self.enrolment.wake(); // there may be a new token

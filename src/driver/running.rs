@@ -367,8 +367,9 @@ impl Running {
         }
         if let Some(news) = self.crypto.take_news() {
             lines.push(move || match news {
-                Ok(()) => tracing::info!("the private key signs again"),
+                Ok(()) => tracing::info!(target: "phalanx::driver::running", "the private key signs again"),
                 Err(error) => tracing::warn!(
+                    target: "phalanx::driver::running",
                     error = %OneLine(&error),
                     advice = "check the signing device, and that the certificate matches its key",
                     "the private key refuses to sign"
@@ -633,12 +634,14 @@ impl Running {
         }
         if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread)).await.is_err() {
             tracing::warn!(
+                target: "phalanx::driver::running",
                 advice = "check the network if this happens at every stop",
                 "no peer acknowledged the leave; peers will detect it as a failure"
             );
         }
         if self.read(Protocol::oldest_to_sign).flatten().is_some() {
             tracing::warn!(
+                target: "phalanx::driver::running",
                 advice = "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
                 "stopping with records that the key has not signed"
             );

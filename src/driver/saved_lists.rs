@@ -111,6 +111,7 @@ impl Driver {
             Err(error) => {
                 let fault = format!("{}: {error}", file.lists_path().display());
                 tracing::warn!(
+                    target: "phalanx::driver::saved_lists",
                     fault,
                     advice = "check the permissions of the file in state-dir",
                     "cannot use the saved revocation lists; peers will send them again"

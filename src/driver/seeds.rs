@@ -182,6 +182,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
             if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
                 let seed = seed.shown();
                 tracing::warn!(
+                    target: "phalanx::driver::seeds",
                     seed,
                     error = %OneLine(&error),
                     times,
@@ -205,6 +206,7 @@ async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
     if faults != *logged {
         for fault in faults.iter().take(FAULTS_LOGGED) {
             tracing::warn!(
+                target: "phalanx::driver::seeds",
                 file = %shown::path(path),
                 fault,
                 advice = "correct that line",
@@ -241,6 +243,7 @@ async fn contact_once(run: Arc<Running>, seed: SeedOrigin, first: mpsc::Sender<S
     let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
     if let SeedOutcome::Failed(error) = &outcome {
         tracing::warn!(
+            target: "phalanx::driver::seeds",
             seed = %seed.shown(),
             error = %OneLine(&error),
             advice = "check the address, the certificates, and that UDP is open both ways",
@@ -350,7 +353,12 @@ impl SeedOrigin {
         match fault {
             Some(fault) if addresses.is_empty() => Err(fault),
             Some(error) => {
-                tracing::debug!(seed = self.shown(), error = %OneLine(&error), "skipping an unusable seed");
+                tracing::debug!(
+                    target: "phalanx::driver::seeds",
+                    seed = self.shown(),
+                    error = %OneLine(&error),
+                    "skipping an unusable seed"
+                );
                 Ok(vec![addresses])
             }
             None => Ok(vec![addresses]),

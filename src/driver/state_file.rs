@@ -237,6 +237,7 @@ impl SavedState {
             let taken = run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
             if let Some(Err(fault)) = taken {
                 tracing::warn!(
+                    target: "phalanx::driver::state_file",
                     fault = fault.0,
                     advice = "nothing is lost, since peers supply that part",
                     "a part of the state file was written by another version"
@@ -399,6 +400,7 @@ impl Driver {
 
     pub(super) fn report_state_file_fault(&self, fault: String) {
         tracing::warn!(
+            target: "phalanx::driver::state_file",
             fault,
             advice = "check the free space and the permissions of state-dir; an unreadable file is kept until you remove \
                       it or restart the node",

@@ -96,6 +96,7 @@ impl Predecessor {
     fn let_go(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.0, "serving") {
             tracing::warn!(
+                target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
                 advice = "if both processes run, stop one",
                 "the previous process has exited or taken the node back"
@@ -212,13 +213,18 @@ impl UpgradeSocket {
                 Ok((user, stream)) if user == self.user || user == 0 => return stream,
                 Ok((user, _)) => {
                     tracing::warn!(
+                        target: "phalanx::driver::upgrade",
                         user,
                         advice = "run the new process as the same user",
                         "another user's process asked for this node"
                     );
                 }
                 Err(error) => {
-                    tracing::debug!(error = %OneLine(&error), "the upgrade socket failed to accept; retrying");
+                    tracing::debug!(
+                        target: "phalanx::driver::upgrade",
+                        error = %OneLine(&error),
+                        "the upgrade socket failed to accept; retrying"
+                    );
                     sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -244,6 +250,7 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
         let thread = std::thread::Builder::new().name("phalanx-upgrade".into());
         if let Err(error) = thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on)) {
             tracing::warn!(
+                target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
                 advice = "read the new process's log, and start it again",
                 "hand-over failed; this process keeps the node"
@@ -340,6 +347,7 @@ impl Driver {
             }
             Err(error) => {
                 tracing::warn!(
+                    target: "phalanx::driver::upgrade",
                     error = %OneLine(&error),
                     advice = "read the new process's log, and start it again",
                     "hand-over failed; this process keeps the node"
@@ -412,6 +420,7 @@ impl Driver {
         run.runtime.spawn(async move {
             if let Err(error) = driver.serve_until_asked(socket, Some(initial)).await {
                 tracing::error!(
+                    target: "phalanx::driver::upgrade",
                     error = %OneLine(&error),
                     advice = "restart the program",
                     "cannot resume after a failed hand-over; the node is stopped"

@@ -427,6 +427,7 @@ impl<H: TableLogic> Shared<H> {
         let had_warned = self.has_warned.swap(true, SeqCst);
         if !had_warned {
             tracing::warn!(
+                target: "phalanx::lb::table",
                 error = %OneLine(error),
                 advice = "if all 256 types are taken, use fewer, and restart all nodes together",
                 "a table's records cannot be shared"

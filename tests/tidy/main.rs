@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
 
 mod docs;
+mod log_targets;
 #[path = "../support/skip.rs"]
 mod skip;
 mod statements;
@@ -490,7 +491,7 @@ fn faults_in_api_tests(api: &str) -> Vec<String> {
 /// Warnings of the library or the agent that do not say what to do.
 fn faults_in_warnings(source: &Source) -> Vec<String> {
     // These pass on a remark about a setting or a file, which `doctor` prints too.
-    const PASSED_ON: [&str; 2] = ["tracing::warn!(\"{warning}\"", "tracing::warn!(\"{}\", OneLine(warning)"];
+    const PASSED_ON: [&str; 2] = ["\"{warning}\"", "\"{}\", OneLine(warning)"];
     let mut faults = Vec::new();
     if !source.path.starts_with("src/") {
         return faults;
@@ -498,7 +499,7 @@ fn faults_in_warnings(source: &Source) -> Vec<String> {
     for (at, _) in source.raw.match_indices("tracing::warn!(") {
         let rest = &source.raw[at..];
         let call = &rest[..rest.find(");").unwrap_or(rest.len())];
-        if !call.contains("advice = \"") && !PASSED_ON.contains(&call) {
+        if !call.contains("advice = \"") && !PASSED_ON.iter().any(|remark| call.ends_with(remark)) {
             let line = line_of(&source.raw, at);
             faults.push(format!("{}:{line}: add the field `advice`, which says what to do", source.path));
         }

@@ -93,7 +93,12 @@ impl Driver {
         run.spawn(async move {
             let _ = timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await;
             let info = issuing.issuer.info();
-            tracing::info!(issuer = info.name, address = info.address, "the issuer serves");
+            tracing::info!(
+                target: "phalanx::driver::enrolment::issuing",
+                issuer = info.name,
+                address = info.address,
+                "the issuer serves"
+            );
             port.serve(Arc::new(move |remote, chain, request| issuing.answer(remote, chain, request))).await;
         });
         Ok(())
@@ -133,7 +138,13 @@ impl Issuing {
         let mut answer =
             EnrolAnswer { chain: bytes(&chain), seeds: self.seeds(remote), ..EnrolAnswer::default() };
         if let Some(token_serial) = token {
-            tracing::info!(%node, token_serial, %remote, "a token has enrolled a node");
+            tracing::info!(
+                target: "phalanx::driver::enrolment::issuing",
+                %node,
+                token_serial,
+                %remote,
+                "a token has enrolled a node"
+            );
             answer.roots = bytes(credentials.identity.roots());
             answer.lists = credentials.identity.list_ders();
             answer.roles = self.roles();
@@ -141,7 +152,12 @@ impl Issuing {
         } else if request.is_trial {
             answer.chain.remove(0); // no certificate leaves without a line in the log
         } else {
-            tracing::info!(%node, %remote, "a node's certificate was renewed");
+            tracing::info!(
+                target: "phalanx::driver::enrolment::issuing",
+                %node,
+                %remote,
+                "a node's certificate was renewed"
+            );
             answer.lists = lists_by(self.issuer.certificate(), &credentials.identity.list_ders());
         }
         answer
@@ -169,6 +185,7 @@ impl Issuing {
             if request.is_trial { None } else { lock(&self.refusals).note(is_final, clock::monotonic()) };
         if let Some(times) = due {
             tracing::warn!(
+                target: "phalanx::driver::enrolment::issuing",
                 times,
                 %remote,
                 reason = %OneLine(&reason),

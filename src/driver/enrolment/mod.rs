@@ -179,7 +179,7 @@ impl Driver {
             let newcomer = Arc::clone(&pending.newcomer);
             let identity =
                 apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await }).await?;
-            tracing::info!(%identity, "the node has enrolled");
+            tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
             let mut settings = lock(&self.settings);
             settings.given = Some(identity.clone());
             settings.set_identity(identity);
@@ -257,7 +257,11 @@ impl Driver {
             if let Some(cert) = &self.setup().config.tls.cert
                 && let Err(error) = new.write_beside(cert)
             {
-                tracing::debug!(error = %OneLine(&error), "the addresses of issuers cannot be saved");
+                tracing::debug!(
+                    target: "phalanx::driver::enrolment",
+                    error = %OneLine(&error),
+                    "the addresses of issuers cannot be saved"
+                );
             }
         }
         new
@@ -280,6 +284,7 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     if !zones.is_empty() && !zones.contains(&zone) {
         let others = listed(&zones);
         tracing::warn!(
+            target: "phalanx::driver::enrolment",
             zone,
             others,
             advice = "unless the zone is new, revoke the node, and give it a token with the right zone",

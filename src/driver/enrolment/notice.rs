@@ -114,6 +114,7 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
             && now >= next_reminder
         {
             tracing::warn!(
+                target: "phalanx::driver::enrolment::notice",
                 reason,
                 advice = "run `phalanx issuer renew` at the CA",
                 "the issuer must be renewed"
@@ -122,6 +123,7 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         }
         for node in notice.absent.iter().filter(|node| !last.absent.contains(node)) {
             tracing::warn!(
+                target: "phalanx::driver::enrolment::notice",
                 %node,
                 advice = "start its agent and read its log; the cluster's UDP port must be open both ways",
                 "a host has enrolled, but has not joined"
@@ -130,6 +132,7 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         let is_revoked = driver.is_revoked();
         if is_revoked && !was_revoked {
             tracing::warn!(
+                target: "phalanx::driver::enrolment::notice",
                 advice = "stop it, or make a new issuer for its host",
                 "the issuer's node is revoked, so it enrols and renews nobody"
             );

@@ -104,6 +104,7 @@ impl Schedule {
         if let Ok(Err(error)) = spawn_blocking(move || saving.save_certificate_and_contacts()).await {
             if let Some(times) = self.note_failure(driver, &error) {
                 tracing::warn!(
+                    target: "phalanx::driver::enrolment::renewal",
                     times,
                     error = %OneLine(&error),
                     advice = "let the node's user write to the folder of tls.cert; until then, a restart returns to the \
@@ -127,6 +128,7 @@ impl Schedule {
         };
         if let Some(times) = self.note_failure(driver, &error) {
             tracing::warn!(
+                target: "phalanx::driver::enrolment::renewal",
                 times,
                 error = %OneLine(&error),
                 advice = "start an issuer, or open its UDP port; a node that it refuses needs a new token",
@@ -294,7 +296,11 @@ impl Driver {
 
     /// Puts the files of a new enrolment in use, and joins through the members that its issuer has named.
     fn take_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
-        tracing::info!(identity = %enrolled, "the node has enrolled");
+        tracing::info!(
+            target: "phalanx::driver::enrolment::renewal",
+            identity = %enrolled,
+            "the node has enrolled"
+        );
         let config = &self.setup().config;
         let is_same_zone = enrolled.zone().is_none() || enrolled.zone() == config.zone.as_deref();
         if enrolled.node_id().as_ref() != Some(&self.node_id) || !is_same_zone {

@@ -159,7 +159,12 @@ impl SeedDialler {
                 outcome
             }
             Err(error) => {
-                tracing::debug!(%address, error = %OneLine(&error), "dialling an address of a seed failed");
+                tracing::debug!(
+                    target: "phalanx::driver::seeds::dialling",
+                    %address,
+                    error = %OneLine(&error),
+                    "dialling an address of a seed failed"
+                );
                 outcome.or(error)
             }
         }

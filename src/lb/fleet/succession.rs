@@ -225,7 +225,11 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Re
         }
         let Some(fleet) = fleet.upgrade() else { return };
         if let Err(error) = accepted.and_then(|(stream, _)| fleet.answer_successor(&stream)) {
-            tracing::debug!(error = %OneLine(&error), "cannot tell the new process the open requests");
+            tracing::debug!(
+                target: "phalanx::lb::fleet::succession",
+                error = %OneLine(&error),
+                "cannot tell the new process the open requests"
+            );
             let _ = alive.recv_timeout(PAUSE); // file descriptors may have run out
         }
     }
@@ -246,6 +250,7 @@ fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
 
 fn warn_of_uncounted_requests(error: &io::Error) {
     tracing::warn!(
+        target: "phalanx::lb::fleet::succession",
         error = %OneLine(error),
         advice = "give no drain until the old process has exited; the upgrade socket needs a writable folder, and a path \
                   with room for 11 more bytes",
