@@ -221,11 +221,11 @@ pub mod stats {
 #[doc(hidden)]
 pub mod for_command {
     #[cfg(feature = "authority")]
-    pub use crate::driver::enrolment::settings_of_issuer;
+    pub use crate::driver::identity::enrolment::settings_of_issuer;
     pub use crate::types::built_in::BuiltIn;
     pub use crate::util::{backoff, files, human::duration, shown, utc};
     #[cfg(feature = "agent")]
-    pub use crate::{driver::srv::records as dns, lb::fleet::Names};
+    pub use crate::{driver::discovery::srv::records as dns, lb::fleet::Names};
 
     /// The metrics that the agent shares with programs.
     #[cfg(feature = "agent")]

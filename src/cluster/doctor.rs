@@ -19,7 +19,7 @@ use crate::{
     util::{clock, files::Replacement, shown},
 };
 #[cfg(feature = "authority")]
-use crate::{driver::enrolment::trial, identity::enrolment::contacts::Contacts};
+use crate::{driver::identity::enrolment::trial, identity::enrolment::contacts::Contacts};
 
 /// The most seeds checked, and the time allowed for it.
 const SEEDS_MAX: usize = 32;

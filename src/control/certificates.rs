@@ -9,7 +9,9 @@ use crate::{
     util::{clock, utc::utc},
 };
 #[cfg(feature = "authority")]
-use crate::{NodeId, driver::enrolment::notice::IssuerNotice, types::built_in::BuiltIn, util::shown};
+use crate::{
+    NodeId, driver::identity::enrolment::notice::IssuerNotice, types::built_in::BuiltIn, util::shown,
+};
 
 /// The most characters of a finding that an error or a list of nodes has made long.
 #[cfg(feature = "authority")]

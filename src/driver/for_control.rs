@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::{
-    Driver, StateStream, Subscription, arrivals::ArrivalTimes, bounded_queue::FEED_LEN_MAX,
-    change_queue::ChangeReader,
+    Driver, StateStream, Subscription,
+    delivery::{arrival_times::ArrivalTimes, bounded_queue::FEED_LEN_MAX, change_queue::ChangeReader},
 };
 use crate::{ClusterEvent, StateType};
 

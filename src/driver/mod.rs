@@ -1,12 +1,12 @@
 //! Connects the protocol core to clocks, sockets, threads and user code. Contains no protocol rule.
 //!
 //! `Driver` holds what lasts across restarts. A *run* lasts from one start to its stop: `lifecycle` ensures that there
-//! is at most one, `running` holds its core and transport, and `host` feeds it from the network.
+//! is at most one, `running` holds its core and transport, and `transport_host` feeds it from the network.
 //!
 //! # Lock order
 //! A lock may be taken only while holding locks of earlier lines. None is held across `.await`.
 //! 1. `updating`
-//! 2. `sources`, `background`, `writing`, the slot in `host`
+//! 2. `sources`, `background`, `writing`, the slot in `transport_host`
 //! 3. `reported`
 //! 4. `settings`
 //! 5. `Running::core`
@@ -14,59 +14,23 @@
 //! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`, `last_seen`,
 //!    `transitions`, `keeper`, `arrivals` and the other fields of `Running`
 
-mod advertise;
-mod arrivals;
-mod background;
-mod bounded_queue;
-mod certificate_expiry;
-mod change_queue;
 pub(crate) mod core_clock;
-mod crypto;
-mod direct;
-#[cfg(feature = "authority")]
-pub(crate) mod enrolment;
-mod events;
-mod explain;
-mod fallback;
-mod first_sync;
+mod delivery;
+pub(crate) mod discovery;
 #[cfg(all(feature = "control", unix))]
 mod for_control;
-mod host;
-mod identity_files;
-mod identity_reload;
-mod keeper_duties;
-mod known_peers;
+pub(crate) mod identity;
 mod lifecycle;
-mod link_history;
-mod log;
-mod operator;
-mod provider_queue;
-mod providers;
-mod reconfigure;
-#[cfg(feature = "metrics")]
-mod report;
-mod routes;
+mod monitoring;
+mod persistence;
+mod results;
 mod running;
-mod runtime;
-mod saved_lists;
-mod seeds;
-mod signing;
-#[cfg(feature = "srv")]
-pub(crate) mod srv;
-mod state_file;
-mod stats;
 #[cfg(test)]
 mod tests;
-mod threads;
-mod transitions;
-mod turns;
-#[cfg(unix)]
-mod upgrade;
-mod vanished;
-mod view;
+mod transport_host;
 mod waits;
-mod watchers;
 mod writes;
+mod yielding;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -84,41 +48,52 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-pub(crate) use self::direct::Work;
+pub(crate) use self::delivery::direct::Work;
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::operator::for_operator;
+pub(crate) use self::delivery::operator_writes::for_operator;
 use self::{
-    arrivals::ArrivalTimes,
-    background::BackgroundTasks,
-    bounded_queue::FEED_LEN_MAX,
-    change_queue::ChangeReader,
-    direct::Channels,
-    identity_files::PolledFiles,
-    identity_reload::Renewals,
-    known_peers::KnownPeers,
-    lifecycle::{Lifecycle, StartClaim, StopDuty},
-    providers::{Providers, Worker},
-    reconfigure::Setup,
+    delivery::{
+        arrival_times::ArrivalTimes,
+        bounded_queue::FEED_LEN_MAX,
+        change_queue::ChangeReader,
+        direct::Channels,
+        providers::{Providers, Worker},
+        vanished_records::LastSeen,
+        watchers::Watchers,
+    },
+    discovery::{
+        known_peers::KnownPeers,
+        seeds::{SeedOrigin, SeedOutcome},
+    },
+    identity::{file_polling::PolledFiles, reload::Renewals},
+    lifecycle::{
+        background::BackgroundTasks,
+        reconfigure::Setup,
+        stages::{Lifecycle, StartClaim, StopDuty},
+        transitions::Transitions,
+    },
+    persistence::state_file::{InitialState, ReadFault},
     running::Running,
-    seeds::{SeedOrigin, SeedOutcome},
-    state_file::{InitialState, ReadFault},
-    transitions::Transitions,
-    vanished::LastSeen,
-    watchers::Watchers,
 };
 pub(crate) use self::{
-    change_queue::TableInput,
-    events::{Listening, Publishable, Subscribers},
-    keeper_duties::{DutyReply, KeeperDuties, KeeperDuty},
+    delivery::{
+        change_queue::TableInput,
+        events::{Listening, Publishable, Subscribers},
+        threads::Threads,
+    },
+    lifecycle::{
+        participant::{DutyReply, KeeperDuties, KeeperDuty},
+        transitions::Transition,
+    },
     running::Fallback,
-    threads::Threads,
-    transitions::Transition,
 };
 pub use self::{
-    direct::{DirectMessage, DirectMessages},
-    events::{EventStream, Subscription},
-    view::{CloseInfo, Explanation, Started, Synced},
-    watchers::StateStream,
+    delivery::{
+        direct::{DirectMessage, DirectMessages},
+        events::{EventStream, Subscription},
+        watchers::StateStream,
+    },
+    results::{CloseInfo, Explanation, Started, Synced},
 };
 /// The core's types, for `Cluster` and the tables.
 pub(crate) use crate::proto::{Presence, Protocol as Core, store::StoredWrite};
@@ -168,7 +143,7 @@ pub(crate) struct Driver {
     providers: Arc<Providers>,
     last_seen: Mutex<LastSeen>,
     transitions: Mutex<Transitions>,
-    keeper: Mutex<keeper_duties::KeeperLink>,
+    keeper: Mutex<lifecycle::participant::KeeperLink>,
     channels: Arc<Channels>,
     settings: Mutex<Settings>,
     lifecycle: Lifecycle,
@@ -176,9 +151,9 @@ pub(crate) struct Driver {
     versions: Lamport,
     made: SystemTime,
     #[cfg(feature = "authority")]
-    enrolment: enrolment::EnrolmentState,
+    enrolment: identity::enrolment::EnrolmentState,
     #[cfg(feature = "metrics")]
-    reported: Mutex<report::Reported>,
+    reported: Mutex<monitoring::metrics_report::Reported>,
 }
 
 /// Settings that can change at run time and carry over to the next start.
@@ -245,7 +220,7 @@ impl Driver {
         };
         let threads = Arc::<Threads>::default();
         Ok(Arc::new(Self {
-            off: RwLock::new(reconfigure::switched_off(&config)),
+            off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
             sources: Mutex::default(),
             peers: Arc::default(),
             writing: Arc::default(),
@@ -269,7 +244,7 @@ impl Driver {
             versions: Lamport::default(),
             made: clock::wall_now(),
             #[cfg(feature = "authority")]
-            enrolment: enrolment::EnrolmentState::default(),
+            enrolment: identity::enrolment::EnrolmentState::default(),
             #[cfg(feature = "metrics")]
             reported: Mutex::default(),
         }))
@@ -284,7 +259,7 @@ impl Driver {
     async fn start_with(self: &Arc<Self>, initial: Option<InitialState>) -> Result<Option<Started>, Error> {
         let enabled = self.setup().config.enabled;
         if enabled {
-            runtime::check()?;
+            lifecycle::runtime_check::check()?;
         }
         self.begin_threads()?; // tables work without a running node
         let runtime = tokio::runtime::Handle::try_current().ok();
@@ -323,8 +298,9 @@ impl Driver {
                 return Err(Error::StoppedWhileStarting); // the next start may have begun already
             }
             let (identity, epoch) = self.begin_epoch(saved.summary.epoch)?;
-            let run =
-                host::attach(|host| Running::open(self, run_id, &identity, epoch, advertised, port, host))?;
+            let run = transport_host::attach(|host| {
+                Running::open(self, run_id, &identity, epoch, advertised, port, host)
+            })?;
             // Before the first write, so that the previous run's records cannot win over it.
             run.step(|protocol, now| protocol.restore_clock(saved.summary.clock, now));
             if !self.lifecycle.install(&run) {
@@ -339,17 +315,17 @@ impl Driver {
         let zone = self.setup().config.zone.clone();
         tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
         self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
-        run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
+        run.spawn(identity::certificate_expiry::watch(Arc::downgrade(&run)));
         #[cfg(feature = "authority")]
         self.watch_enrolment(&run, saved.summary.epoch == 0);
         #[cfg(feature = "metrics")]
-        run.spawn(report::report_periodically(Arc::downgrade(self)));
+        run.spawn(monitoring::metrics_report::report_periodically(Arc::downgrade(self)));
         self.providers.offer_if(|_| true);
         let fallback = saved.fallback(is_inherited);
         run.saving.was_whole.store(fallback.is_some(), SeqCst);
         self.restore(&run, saved, fault).await;
         if let Some(fallback) = fallback {
-            run.spawn(fallback::await_silence(Arc::downgrade(&run), fallback));
+            run.spawn(persistence::fallback::await_silence(Arc::downgrade(&run), fallback));
         }
         tokio::select! {
             biased;
@@ -437,31 +413,32 @@ impl Driver {
 
     async fn advertised_ip(&self) -> Option<IpAddr> {
         let setup = self.setup();
-        advertise::resolve_first(setup.checked.advertise.as_ref()?, setup.config.bind_address).await
+        discovery::advertise::resolve_first(setup.checked.advertise.as_ref()?, setup.config.bind_address)
+            .await
     }
 
-    fn state_file(&self) -> Option<state_file::StateFile> {
+    fn state_file(&self) -> Option<persistence::state_file::StateFile> {
         let config = &self.setup().config;
         let dir = config.state_dir.as_ref()?;
-        Some(state_file::StateFile::of(dir, &self.node_id, config.persist_state, &self.writing))
+        Some(persistence::state_file::StateFile::of(dir, &self.node_id, config.persist_state, &self.writing))
     }
 
     /// Returns the saved state, and the fault if it could not be read.
-    async fn read_state_file(&self) -> (state_file::SavedState, Option<ReadFault>) {
+    async fn read_state_file(&self) -> (persistence::state_file::SavedState, Option<ReadFault>) {
         let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
-            return (state_file::SavedState::default(), None);
+            return (persistence::state_file::SavedState::default(), None);
         };
         let late = file.kept(&format_args!("it was not read within {READ_MAX:?}"));
         let reading = spawn_blocking(move || file.read(identity.cluster_name()));
         let read = timeout(READ_MAX, reading).await.ok().and_then(Result::ok);
-        read.unwrap_or((state_file::SavedState::default(), Some(late)))
+        read.unwrap_or((persistence::state_file::SavedState::default(), Some(late)))
     }
 
     /// Loads saved state into a new run, then starts the task that writes the state file.
     async fn restore(
         self: &Arc<Self>,
         run: &Arc<Running>,
-        saved: state_file::SavedState,
+        saved: persistence::state_file::SavedState,
         fault: Option<ReadFault>,
     ) {
         let file = self.state_file();
@@ -482,7 +459,7 @@ impl Driver {
         }
         if has_file {
             run.saving.is_restored.store(true, SeqCst);
-            run.spawn(state_file::write_periodically(Arc::downgrade(run), Arc::downgrade(self)));
+            run.spawn(persistence::state_file::write_periodically(Arc::downgrade(run), Arc::downgrade(self)));
         }
     }
 
@@ -492,7 +469,7 @@ impl Driver {
         // Checked under the lock: a concurrent start has either read the list already or will see this source.
         if let Some(run) = self.run().filter(|run| run.run_id == sources.asked_in) {
             let (first, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
-            run.spawn(seeds::contact(Arc::downgrade(&run), SeedOrigin::Source(source), first));
+            run.spawn(discovery::seeds::contact(Arc::downgrade(&run), SeedOrigin::Source(source), first));
         }
     }
 
@@ -543,7 +520,8 @@ impl Driver {
             let write = async {
                 if let Some(file) = file
                     && leaving.saving.is_restored.load(SeqCst)
-                    && let Err(error) = state_file::write(Arc::clone(&leaving), file.clone()).await
+                    && let Err(error) =
+                        persistence::state_file::write(Arc::clone(&leaving), file.clone()).await
                 {
                     tracing::warn!(
                         target: "phalanx::driver",
@@ -560,7 +538,7 @@ impl Driver {
         let thread = std::thread::Builder::new().name("phalanx-stop".into()).spawn(move || {
             let _ = gone.recv_timeout(STOP_MAX); // ends when the sender does
             // A writer of the state file finishes first or finds the run ended: the file never changes after a stop.
-            let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
+            let writing = persistence::state_file::lock_within(&driver.writing, QUIESCE_MAX);
             run.kill();
             drop(writing);
             let removals = driver.providers.rest(QUIESCE_MAX);
@@ -701,7 +679,7 @@ impl Driver {
     }
 
     fn publish(&self, event: ClusterEvent) {
-        log::event(&self.node_id, &event);
+        monitoring::log::event(&self.node_id, &event);
         match &event.data {
             EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),
             EventData::Switched { state_type, .. } => {
@@ -722,7 +700,7 @@ impl Driver {
         RecordListeners::new(move |of| {
             let records = providers.has(of);
             let has_readers = arrivals.has_readers() || subscribers.has_readers() || watchers.watch(of);
-            let changes = has_readers || (records && operator::is_operator());
+            let changes = has_readers || (records && delivery::operator_writes::is_operator());
             Heard { changes, records }
         })
     }

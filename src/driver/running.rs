@@ -29,14 +29,18 @@ use crate::{
     driver::{
         Driver, Presence, TableInput,
         core_clock::CoreClock,
-        crypto::{IdentityCrypto, term_of},
-        identity_reload,
-        known_peers::KnownPeers,
-        link_history::LinkHistory,
-        log, operator,
-        routes::{self, AddressHints},
-        saved_lists::UnsavedLists,
-        turns::WorkTurn,
+        delivery::operator_writes,
+        discovery::{
+            known_peers::KnownPeers,
+            routes::{self, AddressHints},
+        },
+        identity::{
+            crypto::{IdentityCrypto, term_of},
+            reload,
+        },
+        monitoring::{link_history::LinkHistory, log},
+        persistence::saved_crls::UnsavedLists,
+        yielding::WorkTurn,
     },
     identity::{InForce, Policy},
     net::{NetConfig, Transport, TransportHost},
@@ -199,7 +203,7 @@ impl Running {
         );
         protocol.set_listeners(driver.audience());
         protocol.set_clock(driver.versions.share());
-        protocol.take_lists(identity_reload::lists_of(identity), clock.now());
+        protocol.take_lists(reload::lists_of(identity), clock.now());
         protocol.note_own_term(term_of(identity));
         let (lists, lists_of_peers) = mpsc::channel(LISTS_WAITING_MAX);
         let core = Core {
@@ -249,11 +253,8 @@ impl Running {
             epoch,
         });
         run.spawn(run_timer(RuntimeGuard(Arc::downgrade(&run))));
-        run.spawn(identity_reload::judge_lists(Arc::downgrade(driver), lists_of_peers));
-        run.spawn(identity_reload::take_authorities(
-            Arc::downgrade(driver),
-            Arc::clone(run.crypto.in_force.shown()),
-        ));
+        run.spawn(reload::judge_lists(Arc::downgrade(driver), lists_of_peers));
+        run.spawn(reload::take_authorities(Arc::downgrade(driver), Arc::clone(run.crypto.in_force.shown())));
         Ok(run)
     }
 
@@ -463,7 +464,7 @@ impl Running {
             Output::Change(change) => {
                 self.turn.note_change();
                 driver.publish_change(&change);
-                if let Some(record) = operator::written(&core.protocol, &change)
+                if let Some(record) = operator_writes::written(&core.protocol, &change)
                     && let Some(worker) = driver.providers.apply(record.into())
                 {
                     lines.push_first(move || worker.wake());
@@ -616,7 +617,7 @@ impl Running {
     ) -> Result<usize, Error> {
         let Some(transport) = self.transport() else { return Ok(0) };
         let successor = self.crypto.in_force.successor(identity, policy, clock::wall_now())?;
-        let lists = identity_reload::lists_of(identity);
+        let lists = reload::lists_of(identity);
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.
             self.crypto.in_force.replace(successor);

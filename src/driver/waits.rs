@@ -15,7 +15,7 @@ use tokio::{
 use crate::{
     Error,
     config::Seed,
-    driver::{Driver, Synced, seeds},
+    driver::{Driver, Synced, discovery::seeds},
     util::sync::lock,
 };
 

@@ -38,8 +38,8 @@ const MAY_USE: [(&str, &[&str]); 22] = [
     ("map", &["driver", "wire::limits"]),
     ("cluster", &["driver", "map", "config", "identity", "statistics", "wire::limits"]),
     ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
-    ("cluster::doctor", &["config", "identity", "net::reach", "driver::enrolment"]), // what a start would find, without starting
-    ("cluster::state", &["driver", "wire::limits", "lb::value"]),                    // what tables can read
+    ("cluster::doctor", &["config", "identity", "net::reach", "driver::identity"]), // what a start would find, without starting
+    ("cluster::state", &["driver", "wire::limits", "lb::value"]),                   // what tables can read
     ("lb", &["cluster", "driver", "map", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
     ("control", &["cluster", "driver", "lb", "config"]),   // asks a cluster and its tables, and orders
     ("testing", &["cluster", "config", "identity", "net"]),

@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use super::{id, started, until, world};
 use crate::{
     Cluster, Config, Error, Sign, SyncableState, Value,
-    driver::host::verify_unlocked,
+    driver::transport_host::verify_unlocked,
     net::memory::Weather,
     proto::{
         Protocol,

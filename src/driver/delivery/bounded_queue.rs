@@ -1,0 +1,240 @@
+//! A bounded queue from the protocol to one reader. Pushing never blocks: items that do not fit are dropped, and the
+//! reader gets their exact number at the position of the gap.
+
+use std::{
+    collections::VecDeque,
+    sync::{Condvar, Mutex, PoisonError},
+    task::{Context, Poll, Waker},
+};
+
+use crate::{net::Peak, util::sync::lock};
+
+/// The default capacity.
+pub(crate) const FEED_LEN_MAX: usize = 1_024;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::driver) enum Item<T> {
+    Next(T),
+    /// The number of items dropped at this position.
+    Lagged(u64),
+}
+
+/// An item's claim to a place in the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rank {
+    /// The item comes in bursts. It is dropped while the queue is full of any items.
+    Bulk,
+    /// The item is dropped while the queue is full of items that are not bulk.
+    Usual,
+    /// The item is rare, and never dropped.
+    Vital,
+}
+
+pub(in crate::driver) struct BoundedQueue<T> {
+    capacity: usize,
+    state: Mutex<State<T>>,
+    arrived: Condvar,
+    longest: Peak,
+}
+
+struct State<T> {
+    /// Invariant: at most `capacity` are bulk, at most `capacity` are usual, and no two `Lagged` are adjacent.
+    items: VecDeque<(Item<T>, Rank)>,
+    /// How many `items` are `Next`.
+    waiting: usize,
+    /// How many `items` are bulk.
+    bulk: usize,
+    closed: bool,
+    waker: Option<Waker>,
+}
+
+impl<T> BoundedQueue<T> {
+    pub(super) fn with_capacity(capacity: usize) -> Self {
+        let state = State { items: VecDeque::new(), waiting: 0, bulk: 0, closed: false, waker: None };
+        Self { capacity, state: Mutex::new(state), arrived: Condvar::new(), longest: Peak::default() }
+    }
+
+    #[cfg(test)]
+    fn push(&self, item: T) {
+        self.push_as(Rank::Usual, item);
+    }
+
+    pub(super) fn push_as(&self, rank: Rank, item: T) {
+        let mut state = lock(&self.state);
+        if state.closed {
+            return;
+        }
+        let is_full = match rank {
+            Rank::Bulk => state.waiting >= self.capacity,
+            Rank::Usual => state.waiting - state.bulk >= self.capacity,
+            Rank::Vital => false,
+        };
+        if is_full {
+            match state.items.back_mut() {
+                Some((Item::Lagged(missed), _)) => *missed += 1,
+                _ => state.items.push_back((Item::Lagged(1), Rank::Vital)),
+            }
+            return;
+        }
+        // The reader only sleeps on an empty queue, and a notification costs even when nobody sleeps.
+        let was_empty = state.items.is_empty();
+        state.items.push_back((Item::Next(item), rank));
+        state.waiting += 1;
+        state.bulk += usize::from(rank == Rank::Bulk);
+        self.longest.note(state.waiting);
+        let waker = state.waker.take();
+        drop(state);
+        if was_empty {
+            self.arrived.notify_one();
+        }
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Refuses further pushes. Queued items can still be read.
+    pub(in crate::driver) fn close(&self) {
+        let mut state = lock(&self.state);
+        state.closed = true;
+        let waker = state.waker.take();
+        drop(state);
+        self.arrived.notify_all();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Closes the queue and discards its items.
+    pub(in crate::driver) fn abandon(&self) {
+        let thrown = {
+            let mut state = lock(&self.state);
+            state.closed = true;
+            state.waiting = 0;
+            state.bulk = 0;
+            std::mem::take(&mut state.items)
+        };
+        self.arrived.notify_all();
+        drop(thrown); // user code may run in a drop: not under the lock
+    }
+
+    #[cfg(test)]
+    fn drain(&self) -> Vec<Item<T>> {
+        let mut state = lock(&self.state);
+        std::iter::from_fn(|| state.pop()).collect()
+    }
+
+    /// Waits for the next item; `None` once the queue is closed and drained.
+    pub(super) fn next_blocking(&self) -> Option<Item<T>> {
+        let empty = |state: &mut State<T>| state.items.is_empty() && !state.closed;
+        self.arrived.wait_while(lock(&self.state), empty).unwrap_or_else(PoisonError::into_inner).pop()
+    }
+
+    pub(super) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Item<T>>> {
+        let mut state = lock(&self.state);
+        match state.pop() {
+            Some(item) => Poll::Ready(Some(item)),
+            None if state.closed => Poll::Ready(None),
+            None => {
+                match &mut state.waker {
+                    Some(waker) => waker.clone_from(cx.waker()),
+                    none => *none = Some(cx.waker().clone()),
+                }
+                Poll::Pending
+            }
+        }
+    }
+
+    /// The current length, and the peak since the last call.
+    #[cfg(feature = "metrics")]
+    pub(in crate::driver) fn waiting(&self) -> (usize, usize) {
+        (lock(&self.state).waiting, self.longest.take())
+    }
+}
+
+impl<T> State<T> {
+    fn pop(&mut self) -> Option<Item<T>> {
+        let (item, rank) = self.items.pop_front()?;
+        self.bulk -= usize::from(rank == Rank::Bulk);
+        self.waiting -= usize::from(matches!(item, Item::Next(_)));
+        Some(item)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_reader_gets_the_size_and_position_of_each_gap() {
+        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+        for number in 0..1_030 {
+            queue.push(number);
+        }
+        assert_eq!(queue.next_blocking(), Some(Item::Next(0)));
+        queue.push(5_000);
+        queue.push(5_001);
+        let rest = queue.drain();
+        assert_eq!(rest.len(), 1_023 + 1 + 1 + 1);
+        assert_eq!(rest[1_023..], [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]);
+        assert_eq!(queue.drain(), []);
+    }
+
+    #[test]
+    fn bulk_items_leave_the_others_their_places_and_a_vital_one_is_never_dropped() {
+        let queue = BoundedQueue::with_capacity(2);
+        let ranks = [Rank::Bulk, Rank::Bulk, Rank::Bulk, Rank::Usual, Rank::Usual, Rank::Usual, Rank::Vital];
+        for (number, rank) in ranks.into_iter().enumerate() {
+            queue.push_as(rank, number);
+        }
+        let next = Item::Next;
+        assert_eq!(
+            queue.drain(),
+            [next(0), next(1), Item::Lagged(1), next(3), next(4), Item::Lagged(1), next(6)]
+        );
+    }
+
+    #[test]
+    fn queued_items_are_read_after_the_close() {
+        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+        queue.push(1);
+        queue.close();
+        queue.push(2);
+        assert_eq!(queue.drain(), [Item::Next(1)]);
+        assert_eq!(queue.next_blocking(), None);
+    }
+
+    #[test]
+    fn abandoning_throws_away_what_waits() {
+        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+        queue.push(1);
+        queue.abandon();
+        assert_eq!(queue.next_blocking(), None);
+    }
+
+    #[test]
+    fn any_mix_of_pushes_and_reads_accounts_for_every_item() {
+        use proptest::prelude::*;
+        proptest!(|(steps in proptest::collection::vec((0_u32..700, 0_usize..700), 1..12))| {
+            let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+            let (mut pushed, mut seen) = (0_u64, 0_u64);
+            let mut take = |item| seen += match item {
+                Item::Next(number) if u64::from(number) != seen => panic!("{number} after {seen}"),
+                Item::Next(_) => 1,
+                Item::Lagged(missed) => missed,
+            };
+            for (pushes, reads) in steps {
+                for _ in 0..pushes {
+                    queue.push(u32::try_from(pushed).unwrap());
+                    pushed += 1;
+                }
+                for _ in 0..reads {
+                    if let Some(item) = lock(&queue.state).pop() {
+                        take(item);
+                    }
+                }
+            }
+            queue.drain().into_iter().for_each(&mut take);
+            prop_assert_eq!(seen, pushed);
+        });
+    }
+}

@@ -1,0 +1,275 @@
+//! The queue of changes on their way to one watcher. Once it is long, it keeps one change for each key, so that a slow
+//! reader skips versions but still ends with the right records.
+//!
+//! It is made of B-trees, because it grows under the core's lock, where a hash table or a ring would stall to move its items.
+
+use std::collections::BTreeMap;
+use std::task::{Context, Poll, Waker};
+
+use tokio::sync::mpsc;
+
+use crate::{NodeId, StateChange, SyncableState};
+
+/// An input to a map or a table. Inputs arrive in the order in which they happened.
+#[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all are records")]
+pub(crate) enum TableInput {
+    /// A record change and, for types that are hidden when their source dies, the epoch of the write.
+    Record(StateChange, u64),
+    /// The members have changed, or the node has begun to serve from saved state.
+    Members,
+    /// The first sync with the peers is complete.
+    Synced,
+    /// The node has started or stopped, or a type was switched off or on.
+    Reset,
+    /// A barrier: the feed drops it once it has applied all earlier inputs.
+    Mark(mpsc::Sender<()>),
+}
+
+/// The reader of a queue, which decides what a full queue does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::driver) enum ChangeReader {
+    /// Changes of one key are merged, and a record that comes and goes is left out.
+    Program,
+    /// Changes of one key are merged. No removal is left out, since a map or a table also learns of records in other ways.
+    Feed,
+    /// Further changes are dropped. A stalled client of the control socket must not cost a copy of the type.
+    Client,
+}
+
+/// A key and, for a per-node type, the source.
+type RegisterName = (String, Option<NodeId>);
+
+pub(in crate::driver) struct ChangeQueue {
+    reader: ChangeReader,
+    /// The length up to which every change is kept.
+    capacity: usize,
+    waiting: WaitingChanges,
+    last_number: u64,
+    /// The changes that were merged or dropped since the last `Lagged`.
+    missed: u64,
+    longest: usize,
+    is_closed: bool,
+    waker: Option<Waker>,
+}
+
+#[derive(Default)]
+pub(in crate::driver) struct WaitingChanges {
+    by_number: BTreeMap<u64, Box<TableInput>>,
+    /// Each register's last change, if that arrived while the queue was full.
+    mergeable: BTreeMap<RegisterName, Mergeable>,
+}
+
+#[derive(Clone, Copy)]
+struct Mergeable {
+    number: u64,
+    /// The reader has no record under this name before the change.
+    is_new: bool,
+}
+
+impl ChangeQueue {
+    pub(in crate::driver) fn new(reader: ChangeReader, capacity: usize) -> Self {
+        let waiting = WaitingChanges::default();
+        Self {
+            reader,
+            capacity,
+            waiting,
+            last_number: 0,
+            missed: 0,
+            longest: 0,
+            is_closed: false,
+            waker: None,
+        }
+    }
+
+    /// Queues a change. With `has_old_records`, the reader may have records of an earlier run, which the store lacks.
+    pub(super) fn push_change(&mut self, change: &StateChange, epoch: u64, has_old_records: bool) {
+        let Some(record) = change.record() else { return };
+        if self.waiting.by_number.len() < self.capacity {
+            if !self.waiting.mergeable.is_empty() {
+                self.waiting.mergeable.remove(&name_of(record));
+            }
+            self.push(TableInput::Record(change.clone(), epoch));
+            return;
+        }
+        if self.reader == ChangeReader::Client {
+            self.missed += 1;
+            return;
+        }
+        let name = name_of(record);
+        let Some(Mergeable { number, is_new }) = self.waiting.mergeable.get(&name).copied() else {
+            let may_leave_out = self.reader == ChangeReader::Program && !has_old_records;
+            let is_new = may_leave_out && matches!(change, StateChange::Put { old: None, .. });
+            self.push(TableInput::Record(change.clone(), epoch));
+            self.waiting.mergeable.insert(name, Mergeable { number: self.last_number, is_new });
+            return;
+        };
+        if is_new && !matches!(change, StateChange::Put { .. }) {
+            self.waiting.by_number.remove(&number);
+            self.waiting.mergeable.remove(&name);
+            self.missed += 2;
+        } else if let Some(input) = self.waiting.by_number.get_mut(&number)
+            && let TableInput::Record(earlier, _) = &**input
+        {
+            **input = TableInput::Record(merged(earlier, change.clone()), epoch);
+            self.missed += 1;
+        }
+    }
+
+    /// Queues an input whatever the queue's length.
+    pub(in crate::driver) fn push(&mut self, input: TableInput) {
+        self.last_number += 1;
+        self.waiting.by_number.insert(self.last_number, Box::new(input));
+        self.longest = self.longest.max(self.waiting.by_number.len());
+        self.wake();
+    }
+
+    /// Yields the next input. After merges, `Lagged` comes once the queue is empty, so that a reader who then drops the
+    /// stream has had every removal.
+    pub(super) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<Option<TableInput>> {
+        let may_report = self.reader == ChangeReader::Client || self.waiting.by_number.is_empty();
+        if self.missed > 0 && may_report {
+            let missed = std::mem::take(&mut self.missed);
+            return Poll::Ready(Some(TableInput::Record(StateChange::Lagged { missed }, 0)));
+        }
+        let next = self.waiting.next();
+        if next.is_none() && !self.is_closed {
+            self.waker = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(next)
+    }
+
+    /// Takes all inputs, in constant time.
+    pub(super) fn take_all(&mut self) -> WaitingChanges {
+        std::mem::take(&mut self.waiting)
+    }
+
+    /// Ends the stream once it is drained.
+    pub(in crate::driver) fn close(&mut self) {
+        self.is_closed = true;
+        self.wake();
+    }
+
+    /// The current length, and the peak since the last call.
+    #[cfg(feature = "metrics")]
+    pub(super) fn take_lengths(&mut self) -> (usize, usize) {
+        (self.waiting.by_number.len(), std::mem::take(&mut self.longest))
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Iterator for WaitingChanges {
+    type Item = TableInput;
+
+    fn next(&mut self) -> Option<TableInput> {
+        let (number, input) = self.by_number.pop_first()?;
+        if !self.mergeable.is_empty()
+            && let TableInput::Record(change, _) = &*input
+            && let Some(name) = change.record().map(name_of)
+            && self.mergeable.get(&name).is_some_and(|last| last.number == number)
+        {
+            self.mergeable.remove(&name);
+        }
+        Some(*input)
+    }
+}
+
+fn name_of(record: &SyncableState) -> RegisterName {
+    (record.key.clone(), record.state_type.is_per_node().then(|| record.source_node.clone()))
+}
+
+/// The change that has the effect of both: `later`, from the record that `earlier` has replaced.
+fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
+    let replaced = match earlier {
+        StateChange::Put { old, .. } => old.clone(),
+        removal => removal.record().cloned(),
+    };
+    match (&mut later, replaced) {
+        (StateChange::Put { old, .. }, replaced) => *old = replaced,
+        (StateChange::Removed { old } | StateChange::Expired { old }, Some(replaced)) => *old = replaced,
+        _ => {}
+    }
+    later
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::Value;
+
+    type Records = BTreeMap<String, SyncableState>;
+
+    fn record(key: u32, version: u64) -> SyncableState {
+        SyncableState::new("t", key.to_string(), Value::NIL, version, NodeId::new("a").unwrap())
+    }
+
+    /// Applies the next change, which must replace what the copy has. Returns how many changes it stands for.
+    fn read_one(queue: &mut ChangeQueue, copy: &mut Records) -> Option<u64> {
+        let Poll::Ready(Some(TableInput::Record(change, _))) =
+            queue.poll_next(&Context::from_waker(Waker::noop()))
+        else {
+            return None;
+        };
+        match change {
+            StateChange::Put { new, old } => assert_eq!(copy.insert(new.key.clone(), new), old),
+            StateChange::Removed { old } | StateChange::Expired { old } => {
+                assert_eq!(copy.remove(&old.key), Some(old));
+            }
+            StateChange::Lagged { missed } => return Some(missed),
+        }
+        Some(1)
+    }
+
+    #[test]
+    fn a_reader_of_any_speed_ends_with_the_records_and_accounts_for_every_change() {
+        proptest!(|(steps in proptest::collection::vec((0..5_u8, 0..6_u32), 1..200))| {
+            let mut queue = ChangeQueue::new(ChangeReader::Program, 3);
+            let mut store = Records::new();
+            let mut copy = Records::new();
+            let mut pushed = 0;
+            let mut accounted = 0;
+            for (action, key) in steps {
+                let new = record(key, pushed);
+                let change = match action {
+                    0 | 1 => Some(StateChange::Put { old: store.insert(new.key.clone(), new.clone()), new }),
+                    2 => store.remove(&new.key).map(|old| StateChange::Removed { old }),
+                    _ => None,
+                };
+                if let Some(change) = change {
+                    queue.push_change(&change, 0, false);
+                    pushed += 1;
+                } else {
+                    accounted += read_one(&mut queue, &mut copy).unwrap_or(0);
+                }
+            }
+            accounted += std::iter::from_fn(|| read_one(&mut queue, &mut copy)).sum::<u64>();
+            prop_assert_eq!(copy, store);
+            prop_assert_eq!(accounted, pushed);
+        });
+    }
+
+    #[test]
+    fn a_record_that_comes_and_goes_takes_a_place_only_if_the_reader_may_have_it() {
+        for (reader, has_old_records, len) in [
+            (ChangeReader::Program, false, 0),
+            (ChangeReader::Program, true, 100),
+            (ChangeReader::Feed, false, 100),
+            (ChangeReader::Client, true, 0),
+        ] {
+            let mut queue = ChangeQueue::new(reader, 0);
+            for key in 0..100 {
+                queue.push_change(&StateChange::Put { new: record(key, 1), old: None }, 0, has_old_records);
+                queue.push_change(&StateChange::Removed { old: record(key, 1) }, 0, has_old_records);
+            }
+            assert_eq!(queue.take_all().count(), len, "{reader:?}");
+        }
+    }
+}

@@ -1,0 +1,557 @@
+//! Routes direct messages to their channel's reader, and its replies back. Each handler has its own thread, runtime and
+//! bounded queue, so it cannot affect anything else.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, RwLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use tokio::{
+    runtime::Builder,
+    sync::{Notify, mpsc, oneshot, watch},
+    task::{JoinError, JoinSet},
+    time::timeout,
+};
+use tracing::Instrument as _;
+
+use super::threads::Threads;
+use crate::{
+    DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription,
+    driver::{Driver, core_clock, monitoring::log},
+    net::{ChannelLanes, Peak, Reply, Taker},
+    types::error::OneLine,
+    util::{
+        clock,
+        log_backoff::Repeats,
+        shown::one_line,
+        sync::{discard, lock, read, write},
+    },
+    wire::{
+        direct::{Head, Outcome},
+        limits::{
+            DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_BYTES_MAX, DIRECT_WAITING_MAX,
+            DIRECT_WAITING_SHARES,
+        },
+    },
+};
+
+/// The longest error text of a handler that is sent back, in bytes.
+const REASON_LEN_MAX: usize = 1_024;
+/// How long a message to the node itself waits for a full channel to finish another. No network paces such messages, so a
+/// burst would otherwise overrun a handler that keeps up with any peer.
+const OWN_PATIENCE: Duration = Duration::from_millis(100);
+
+pub(crate) type HandlerResult = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
+/// A handler's work on one message.
+pub(crate) type Work = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
+type Handler = dyn Fn(NodeId, Bytes) -> Work + Send + Sync;
+
+impl Driver {
+    pub(crate) fn read_channel(&self, name: &str) -> Result<DirectMessages, Error> {
+        self.channels.read(name)
+    }
+
+    pub(crate) fn handle_channel(&self, name: &str, handler: Box<Handler>) -> Result<Subscription, Error> {
+        self.channels.handle(name, handler)
+    }
+
+    /// Sends a request on one of the library's internal channels.
+    pub(crate) async fn request(
+        &self,
+        to: &NodeId,
+        channel: &str,
+        message: Bytes,
+        limit: Duration,
+    ) -> Result<Bytes, Error> {
+        self.deliver(to, Head { channel: channel.into(), wants_answer: true }, message, limit).await
+    }
+
+    /// Sends a message and waits for its receipt or answer, `limit` at most.
+    pub(crate) async fn deliver(
+        &self,
+        to: &NodeId,
+        head: Head,
+        message: Bytes,
+        limit: Duration,
+    ) -> Result<Bytes, Error> {
+        let sent = Arc::new(AtomicBool::new(false));
+        let replied = match self.ask(to, &head, message, &sent)? {
+            Ok(asking) => match self.within(limit, asking).await {
+                // The node stopped meanwhile. A caller that retries must know that the message may have arrived.
+                Err(_) if sent.load(SeqCst) => Some(Err(DirectFault::Lost { may_have_arrived: true })),
+                replied => replied?,
+            },
+            Err(fault) => Some(Err(fault)),
+        };
+        let may_have_arrived = sent.load(SeqCst);
+        let fault = match replied {
+            None => DirectFault::TimedOut { limit, may_have_arrived },
+            Some(Err(DirectFault::Lost { .. })) => DirectFault::Lost { may_have_arrived },
+            Some(Err(fault)) => fault,
+            Some(Ok((outcome, bytes))) => match Outcome::decode(outcome) {
+                Outcome::Taken | Outcome::Answer => return Ok(bytes),
+                Outcome::Failed => DirectFault::Failed { reason: one_line(&String::from_utf8_lossy(&bytes)) },
+                Outcome::NoHandler => DirectFault::NoHandler,
+                Outcome::Busy => DirectFault::Busy,
+                Outcome::Unknown => DirectFault::Unsupported,
+            },
+        };
+        Err(Error::Direct { node_id: to.clone(), channel: head.channel, fault })
+    }
+
+    /// Returns the future of the reply, or the fault if sending is known to be pointless.
+    fn ask(
+        &self,
+        to: &NodeId,
+        head: &Head,
+        message: Bytes,
+        sent: &Arc<AtomicBool>,
+    ) -> Result<Result<PendingReply, DirectFault>, Error> {
+        let run = self.run().ok_or(Error::NotRunning)?;
+        if *to == self.node_id {
+            let asking =
+                Arc::clone(&self.channels).ask_own(to.clone(), head.clone(), message, Arc::clone(sent));
+            return Ok(Ok(Box::pin(asking)));
+        }
+        let peer = run.read(|protocol| protocol.node(to)).ok_or(Error::NotRunning)?;
+        let peer = match peer {
+            None => return Ok(Err(DirectFault::UnknownNode)),
+            Some(NodeInfo { status: status @ (NodeStatus::Dead | NodeStatus::Left), .. }) => {
+                return Ok(Err(DirectFault::NotAlive(status)));
+            }
+            Some(peer) => peer,
+        };
+        let transport = run.transport().ok_or(Error::NotRunning)?;
+        let asking = transport.direct(to.clone(), peer.address, (head.encode(), message), Arc::clone(sent));
+        Ok(Ok(Box::pin(asking.instrument(log::message(&self.node_id, &peer)))))
+    }
+}
+
+type PendingReply = Pin<Box<dyn Future<Output = Result<Reply, DirectFault>> + Send>>;
+
+pub(in crate::driver) struct Channels {
+    readers: RwLock<BTreeMap<String, Arc<Channel>>>,
+    last_id: AtomicU64,
+    panics: Arc<AtomicU64>,
+    threads: Arc<Threads>,
+    /// The messages of this node to itself.
+    own_lanes: ChannelLanes,
+}
+
+struct Channel {
+    id: u64,
+    queue: mpsc::Sender<DirectMessage>,
+    quota: Arc<Quota>,
+}
+
+impl Channels {
+    pub(in crate::driver) fn new(threads: Arc<Threads>) -> Self {
+        Self {
+            readers: RwLock::default(),
+            last_id: AtomicU64::new(0),
+            panics: Arc::default(),
+            threads,
+            own_lanes: ChannelLanes::default(),
+        }
+    }
+
+    /// Delivers a message of this node to itself, within the limits of one to a peer.
+    async fn ask_own(
+        self: Arc<Self>,
+        me: NodeId,
+        head: Head,
+        message: Bytes,
+        sent: Arc<AtomicBool>,
+    ) -> Result<Reply, DirectFault> {
+        let encoded = head.encode();
+        let _lane = self.own_lanes.enter(&encoded).await;
+        let quota = read(&self.readers).get(&head.channel).map(|channel| Arc::clone(&channel.quota));
+        let Some(quota) = quota else { return Ok(no_handler()) };
+        let take = loop {
+            let freed = quota.freed.notified();
+            let refused = match self.offer(&me, &encoded, message.len()) {
+                Ok(take) => break take,
+                Err(refused) => refused,
+            };
+            if refused != refusal(Outcome::Busy) || timeout(OWN_PATIENCE, freed).await.is_err() {
+                return Ok(refused);
+            }
+        };
+        sent.store(true, SeqCst);
+        take(message).await.map_err(|_| DirectFault::Lost { may_have_arrived: true })
+    }
+
+    /// Reserves space for an announced message, or returns the refusal.
+    pub(in crate::driver) fn offer(&self, from: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
+        let head = Head::decode(head).ok_or_else(|| refusal(Outcome::Unknown))?;
+        let channel = read(&self.readers).get(&head.channel).cloned();
+        let channel = channel.ok_or_else(|| refusal(Outcome::NoHandler))?;
+        let reservation =
+            Reservation::take(&channel.quota, from, size).ok_or_else(|| refusal(Outcome::Busy))?;
+        let from = from.clone();
+        Ok(Box::new(move |bytes| {
+            let (reply, replied) = oneshot::channel();
+            let (reply, receipt) = if head.wants_answer { (Some(reply), None) } else { (None, Some(reply)) };
+            let message = DirectMessage { from, bytes, reply: Responder(reply), _reservation: reservation };
+            // The queue cannot be full: each queued message holds a reservation.
+            let outcome = match channel.queue.try_send(message) {
+                Ok(()) => Outcome::Taken,
+                Err(error) => {
+                    // The reader was dropped while the message was arriving.
+                    error.into_inner().reply.send(Outcome::NoHandler, Bytes::new());
+                    Outcome::NoHandler
+                }
+            };
+            if let Some(receipt) = receipt {
+                let _ = receipt.send(refusal(outcome));
+            }
+            replied
+        }))
+    }
+
+    fn read(self: &Arc<Self>, name: &str) -> Result<DirectMessages, Error> {
+        let mut readers = write(&self.readers);
+        if readers.contains_key(name) {
+            return Err(Error::HandlerExists { channel: name.into() });
+        }
+        let (queue, messages) = mpsc::channel(DIRECT_WAITING_MAX);
+        let id = self.last_id.fetch_add(1, SeqCst) + 1;
+        readers.insert(name.into(), Arc::new(Channel { id, queue, quota: Arc::default() }));
+        Ok(DirectMessages { messages, channels: Arc::downgrade(self), name: name.into(), id })
+    }
+
+    /// Calls `handler` with each message of a channel, on its own thread.
+    fn handle(self: &Arc<Self>, name: &str, handler: Box<Handler>) -> Result<Subscription, Error> {
+        let system = |source| Error::System { action: "start a thread for a handler of messages", source };
+        let messages = self.read(name)?;
+        let id = messages.id;
+        let panics = Arc::clone(&self.panics);
+        let (end, ended) = watch::channel(false);
+        let serve = serve(messages, handler.into(), ended, panics);
+        let channels = Arc::downgrade(self);
+        let channel = name.to_owned();
+        let subscription = move |job| {
+            Subscription::new(id, move || {
+                if let Some(channels) = channels.upgrade() {
+                    channels.forget(&channel, id);
+                    channels.threads.forget(job);
+                }
+                end.send_replace(true);
+            })
+        };
+        // Paused time advances as soon as the test's runtime is idle, and would not wait for a thread.
+        if let Some(runtime) = core_clock::paused() {
+            runtime.spawn(serve);
+            return Ok(subscription(None));
+        }
+        let (built, result) = std::sync::mpsc::channel();
+        // Built on the new thread: if spawning failed, the runtime would be dropped inside the caller's, which panics.
+        let work = move || match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                drop(built);
+                runtime.block_on(serve);
+            }
+            Err(error) => {
+                tracing::warn!(
+                    target: "phalanx::driver::direct",
+                    error = %OneLine(&error),
+                    advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                    "no runtime for a message handler; it is not called"
+                );
+                let _ = built.send(error); // awaited if the node has started
+            }
+        };
+        let job = self.threads.run("phalanx-messages", work).map_err(system)?;
+        if job.is_none()
+            && let Ok(error) = result.recv()
+        {
+            return Err(system(error));
+        }
+        Ok(subscription(job))
+    }
+
+    pub(in crate::driver) fn panics(&self) -> u64 {
+        self.panics.load(SeqCst)
+    }
+
+    /// Frees a channel's name, unless a newer reader has it.
+    fn forget(&self, name: &str, id: u64) {
+        let mut readers = write(&self.readers);
+        if readers.get(name).is_some_and(|channel| channel.id == id) {
+            readers.remove(name);
+        }
+    }
+
+    /// Each channel's number of unfinished messages, and its peak since the last call.
+    #[cfg(feature = "metrics")]
+    pub(in crate::driver) fn waiting(&self) -> Vec<(usize, usize)> {
+        let waiting = |quota: &Quota| (lock(&quota.used).all.messages, quota.longest.take());
+        read(&self.readers).values().map(|channel| waiting(&channel.quota)).collect()
+    }
+
+    /// Ends each reader's stream once it is drained.
+    pub(in crate::driver) fn close(&self) {
+        write(&self.readers).clear();
+    }
+}
+
+fn refusal(outcome: Outcome) -> Reply {
+    (outcome as u8, Bytes::new())
+}
+
+/// The reply of a node that is stopping.
+pub(in crate::driver) fn no_handler() -> Reply {
+    refusal(Outcome::NoHandler)
+}
+
+/// Runs a handler on several messages concurrently, until its channel closes or it is unsubscribed.
+async fn serve(
+    mut messages: DirectMessages,
+    handler: Arc<Handler>,
+    mut ended: watch::Receiver<bool>,
+    panics: Arc<AtomicU64>,
+) {
+    let mut running = JoinSet::new();
+    let mut faults = Repeats::default();
+    loop {
+        tokio::select! {
+            biased;
+            // Merely dropping the `Subscription` keeps the handler.
+            Ok(_) = ended.wait_for(|ended| *ended) => break,
+            Some(result) = running.join_next() => note_panic(result, &mut faults, &panics),
+            message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => match message {
+                Some(message) => {
+                    running.spawn(handle(Arc::clone(&handler), message));
+                }
+                None => break,
+            },
+        }
+    }
+    drop(messages);
+    while let Some(result) = running.join_next().await {
+        note_panic(result, &mut faults, &panics);
+    }
+}
+
+/// Logs and counts a handler's panic, if its task has ended in one.
+fn note_panic(ended: Result<(), JoinError>, faults: &mut Repeats, panics: &AtomicU64) {
+    let Err(error) = ended else { return };
+    let Ok(payload) = error.try_into_panic() else { return };
+    if let Some(times) = faults.note(clock::monotonic()) {
+        tracing::warn!(
+            target: "phalanx::driver::direct",
+            times,
+            advice = "fix the panic; only that call was lost",
+            "a message handler panicked; it stays registered"
+        );
+    }
+    panics.fetch_add(1, SeqCst);
+    discard(payload);
+}
+
+async fn handle(handler: Arc<Handler>, message: DirectMessage) {
+    if message.is_abandoned() {
+        return;
+    }
+    let DirectMessage { from, bytes, reply, _reservation } = message;
+    match handler(from, bytes).await {
+        Ok(answer) => reply.send(Outcome::Answer, answer),
+        Err(error) => reply.send(Outcome::Failed, error.to_string().into()),
+    }
+}
+
+/// A channel's messages that are queued or being handled, in total and per peer.
+#[derive(Default)]
+struct Quota {
+    used: Mutex<Usage>,
+    longest: Peak,
+    freed: Notify,
+}
+
+#[derive(Default)]
+struct Usage {
+    all: Used,
+    of_peer: BTreeMap<NodeId, Used>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Used {
+    messages: usize,
+    bytes: usize,
+}
+
+impl Used {
+    /// Adds a message, if it fits into one of that many shares of the channel's limits.
+    fn with(self, bytes: usize, shares: usize) -> Option<Self> {
+        let used = Self { messages: self.messages + 1, bytes: self.bytes + bytes };
+        (used.messages <= DIRECT_WAITING_MAX / shares && used.bytes <= DIRECT_WAITING_BYTES_MAX / shares)
+            .then_some(used)
+    }
+
+    fn without(self, bytes: usize) -> Self {
+        Self { messages: self.messages - 1, bytes: self.bytes - bytes }
+    }
+}
+
+/// A message's share of its channel's quota, released on drop.
+struct Reservation {
+    quota: Arc<Quota>,
+    peer: NodeId,
+    bytes: usize,
+}
+
+impl Reservation {
+    fn take(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
+        let mut used = lock(&quota.used);
+        let Usage { all, of_peer } = &mut *used;
+        let before = of_peer.get(peer).copied().unwrap_or_default();
+        let more = all.with(bytes, 1)?;
+        let mine = before.with(bytes, DIRECT_WAITING_SHARES)?;
+        *all = more;
+        quota.longest.note(more.messages);
+        of_peer.insert(peer.clone(), mine);
+        Some(Self { quota: Arc::clone(quota), peer: peer.clone(), bytes })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut used = lock(&self.quota.used);
+        let Usage { all, of_peer } = &mut *used;
+        *all = all.without(self.bytes);
+        if let Some(mine) = of_peer.get_mut(&self.peer) {
+            *mine = mine.without(self.bytes);
+            if mine.messages == 0 {
+                of_peer.remove(&self.peer);
+            }
+        }
+        self.quota.freed.notify_waiters();
+    }
+}
+
+/// A direct message from another node: see [`Cluster::messages`](crate::Cluster::messages).
+///
+/// Dropping a request without answering it fails the sender's call.
+pub struct DirectMessage {
+    from: NodeId,
+    bytes: Bytes,
+    reply: Responder,
+    _reservation: Reservation,
+}
+
+impl DirectMessage {
+    /// The sender, as named by the certificate of its connection.
+    #[must_use]
+    pub fn from(&self) -> &NodeId {
+        &self.from
+    }
+
+    /// The payload.
+    #[must_use]
+    pub fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// Whether the sender asked for an answer and is still waiting.
+    #[must_use]
+    pub fn wants_answer(&self) -> bool {
+        self.reply.0.as_ref().is_some_and(|reply| !reply.is_closed())
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.reply.0.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
+    /// Answers with at most 1 MiB. Does nothing if the sender is not waiting.
+    pub fn answer(self, answer: impl Into<Bytes>) {
+        self.reply.send(Outcome::Answer, answer.into());
+    }
+
+    /// Fails the sender's request with a reason.
+    pub fn refuse(self, reason: impl Into<String>) {
+        self.reply.send(Outcome::Failed, reason.into().into());
+    }
+}
+
+impl fmt::Debug for DirectMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DirectMessage")
+            .field("from", &self.from)
+            .field("bytes", &self.bytes.len())
+            .field("wants_answer", &self.wants_answer())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The reply channel of a request. Reports a failure if dropped unused.
+struct Responder(Option<oneshot::Sender<Reply>>);
+
+impl Responder {
+    fn send(mut self, outcome: Outcome, bytes: Bytes) {
+        self.reply(outcome, bytes);
+    }
+
+    fn reply(&mut self, outcome: Outcome, bytes: Bytes) {
+        let Some(reply) = self.0.take() else { return };
+        let size = bytes.len();
+        let (outcome, bytes) = match outcome {
+            Outcome::Answer if size > DIRECT_LEN_MAX => {
+                let reason = format!("its answer has {size} bytes; the limit is {DIRECT_LEN_MAX}");
+                (Outcome::Failed, reason.into())
+            }
+            Outcome::Failed => (outcome, bytes.slice(..size.min(REASON_LEN_MAX))),
+            _ => (outcome, bytes),
+        };
+        let _ = reply.send((outcome as u8, bytes)); // the sender may be gone
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        self.reply(Outcome::Failed, Bytes::from_static(b"it ended without an answer"));
+    }
+}
+
+/// A stream of one channel's messages: see [`Cluster::messages`](crate::Cluster::messages). Dropping it frees the
+/// channel for another reader; queued requests fail with `NoHandler`.
+pub struct DirectMessages {
+    messages: mpsc::Receiver<DirectMessage>,
+    channels: Weak<Channels>,
+    name: String,
+    id: u64,
+}
+
+impl Stream for DirectMessages {
+    type Item = DirectMessage;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<DirectMessage>> {
+        self.messages.poll_recv(cx)
+    }
+}
+
+impl fmt::Debug for DirectMessages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DirectMessages").field("channel", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Drop for DirectMessages {
+    fn drop(&mut self) {
+        if let Some(channels) = self.channels.upgrade() {
+            channels.forget(&self.name, self.id);
+        }
+        self.messages.close();
+        while let Ok(message) = self.messages.try_recv() {
+            message.reply.send(Outcome::NoHandler, Bytes::new());
+        }
+    }
+}

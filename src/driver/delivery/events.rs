@@ -1,0 +1,319 @@
+//! Delivers events to callbacks and streams. Each reader has a bounded queue, and each callback its
+//! own thread, so a slow or panicking reader affects no other.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    pin::Pin,
+    sync::{
+        Arc, RwLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    task::{Context, Poll, ready},
+};
+
+use futures_core::Stream;
+
+use super::{
+    bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item, Rank},
+    threads::Threads,
+};
+use crate::{
+    ClusterEvent, EventData, EventKind,
+    types::error::OneLine,
+    util::{
+        clock,
+        sync::{guarded, read, write},
+    },
+};
+
+/// An item that can be published to subscribers.
+pub(crate) trait Publishable: Clone + Send + Sync + 'static {
+    /// The item that stands for `missed` dropped ones.
+    fn lagged(missed: u64) -> Self;
+
+    fn rank(&self) -> Rank {
+        Rank::Usual
+    }
+
+    fn is_record_change(&self) -> bool {
+        false
+    }
+}
+
+type Callback<T> = dyn Fn(&T) + Send + Sync;
+
+pub(crate) struct Subscribers<T> {
+    readers: RwLock<BTreeMap<u64, Reader<T>>>,
+    last_id: AtomicU64,
+    panics: Arc<AtomicU64>,
+    closed: AtomicBool,
+    threads: Arc<Threads>,
+    capacity: usize,
+}
+
+impl<T> Subscribers<T> {
+    pub(crate) fn new(threads: Arc<Threads>) -> Self {
+        Self {
+            threads,
+            readers: RwLock::default(),
+            last_id: AtomicU64::new(0),
+            panics: Arc::default(),
+            closed: AtomicBool::new(false),
+            capacity: FEED_LEN_MAX,
+        }
+    }
+}
+
+enum Reader<T> {
+    Callback(Arc<Subscriber<T>>),
+    Stream { queue: Arc<BoundedQueue<Arc<T>>>, wants: fn(&T) -> bool },
+}
+
+impl<T> Reader<T> {
+    fn skips_records(&self) -> bool {
+        matches!(self, Self::Callback(subscriber) if subscriber.skips_records)
+    }
+
+    fn queue(&self) -> &BoundedQueue<Arc<T>> {
+        match self {
+            Self::Callback(subscriber) => &subscriber.queue,
+            Self::Stream { queue, .. } => queue,
+        }
+    }
+}
+
+struct Subscriber<T> {
+    queue: BoundedQueue<Arc<T>>,
+    callback: Box<Callback<T>>,
+    has_thread: AtomicBool,
+    skips_records: bool,
+}
+
+impl<T: Publishable> Subscribers<T> {
+    pub(crate) fn with_room(self, capacity: usize) -> Self {
+        Self { capacity, ..self }
+    }
+
+    pub(crate) fn publish(&self, event: T) {
+        let readers = read(&self.readers);
+        if readers.is_empty() {
+            return;
+        }
+        let rank = event.rank();
+        let event = Arc::new(event);
+        for reader in readers.values() {
+            match reader {
+                _ if reader.skips_records() && event.is_record_change() => {}
+                Reader::Callback(subscriber) => {
+                    subscriber.queue.push_as(rank, Arc::clone(&event));
+                    let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
+                }
+                Reader::Stream { queue, wants } if wants(&event) => queue.push_as(rank, Arc::clone(&event)),
+                Reader::Stream { .. } => {}
+            }
+        }
+    }
+
+    /// Starts the threads of callbacks that subscribed before the first start.
+    pub(crate) fn begin(&self) {
+        for reader in read(&self.readers).values() {
+            if let Reader::Callback(subscriber) = reader {
+                let _ = self.start_thread(subscriber); // the next event tries again
+            }
+        }
+    }
+
+    /// Whether any reader wants the changes of records.
+    pub(crate) fn has_readers(&self) -> bool {
+        !read(&self.readers).values().all(Reader::skips_records)
+    }
+
+    pub(crate) fn subscribe(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
+        self.add_callback(callback, false)
+    }
+
+    /// Subscribes to all items but the changes of records, which then wake no thread.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn subscribe_without_records(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
+        self.add_callback(callback, true)
+    }
+
+    fn add_callback(self: &Arc<Self>, callback: Box<Callback<T>>, skips_records: bool) -> Subscription {
+        let subscriber = Arc::new(Subscriber {
+            skips_records,
+            queue: BoundedQueue::with_capacity(self.capacity),
+            callback,
+            has_thread: AtomicBool::new(false),
+        });
+        if let Err(error) = self.start_thread(&subscriber) {
+            tracing::warn!(
+                target: "phalanx::driver::events",
+                error = %OneLine(&error),
+                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                "no thread for an event subscriber; its queue may overflow"
+            );
+        }
+        let id = self.add(Reader::Callback(subscriber));
+        let subscribers = Arc::clone(self);
+        Subscription::new(id, move || subscribers.unsubscribe(id))
+    }
+
+    fn unsubscribe(&self, id: u64) {
+        if let Some(Reader::Callback(subscriber)) = self.remove(id) {
+            subscriber.queue.abandon();
+        }
+    }
+
+    pub(crate) fn stream(self: &Arc<Self>, wants: fn(&T) -> bool) -> Listening<T> {
+        let queue = Arc::new(BoundedQueue::with_capacity(self.capacity));
+        let id = self.add(Reader::Stream { queue: Arc::clone(&queue), wants });
+        Listening { subscribers: Arc::clone(self), queue, id }
+    }
+
+    /// Ends each reader once it has drained its queue.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, SeqCst);
+        let readers = std::mem::take(&mut *write(&self.readers));
+        for reader in readers.values() {
+            reader.queue().close();
+        }
+    }
+
+    /// Each reader's queue length, and its peak since the last call.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
+        read(&self.readers).values().map(|reader| reader.queue().waiting()).collect()
+    }
+
+    pub(crate) fn panics(&self) -> u64 {
+        self.panics.load(SeqCst)
+    }
+
+    fn add(&self, reader: Reader<T>) -> u64 {
+        let id = self.last_id.fetch_add(1, SeqCst) + 1;
+        write(&self.readers).insert(id, reader);
+        if self.closed.load(SeqCst) {
+            self.close(); // added after the close
+        }
+        id
+    }
+
+    fn remove(&self, id: u64) -> Option<Reader<T>> {
+        // Returned, so that the callback is dropped outside the lock.
+        write(&self.readers).remove(&id)
+    }
+
+    /// Starts the callback's thread if it has none. Logs nothing, because events are published under locks.
+    fn start_thread(&self, subscriber: &Arc<Subscriber<T>>) -> io::Result<()> {
+        self.threads.ensure("phalanx-events", &subscriber.has_thread, || {
+            let subscriber = Arc::clone(subscriber);
+            let panics = Arc::clone(&self.panics);
+            Box::new(move || subscriber.serve(&panics))
+        })
+    }
+}
+
+impl<T: Publishable> Subscriber<T> {
+    fn serve(&self, panics: &AtomicU64) {
+        while let Some(item) = self.queue.next_blocking() {
+            let event = match item {
+                Item::Next(event) => event,
+                Item::Lagged(missed) => Arc::new(T::lagged(missed)),
+            };
+            if guarded("a subscriber of events", || (self.callback)(&event)).is_none() {
+                panics.fetch_add(1, SeqCst);
+            }
+        }
+    }
+}
+
+impl Publishable for ClusterEvent {
+    fn lagged(missed: u64) -> Self {
+        Self::new(EventKind::Lagged, None, clock::wall_now(), EventData::Lagged { missed })
+    }
+
+    fn rank(&self) -> Rank {
+        match self.kind {
+            EventKind::StateChanged | EventKind::RecordQuarantined => Rank::Bulk,
+            EventKind::ClusterHandedOver => Rank::Vital,
+            _ => Rank::Usual,
+        }
+    }
+
+    fn is_record_change(&self) -> bool {
+        self.kind == EventKind::StateChanged
+    }
+}
+
+/// The registration of a callback or message handler. Dropping it leaves the callback registered for as long as the
+/// cluster or table exists.
+pub struct Subscription {
+    id: u64,
+    end: Box<dyn FnOnce() + Send + Sync>,
+}
+
+impl Subscription {
+    pub(in crate::driver) fn new(id: u64, end: impl FnOnce() + Send + Sync + 'static) -> Self {
+        Self { id, end: Box::new(end) }
+    }
+
+    /// Ends the subscription: the callback is not called again, though a call under way on another thread may
+    /// still be ending. May be called from within the callback.
+    pub fn unsubscribe(self) {
+        (self.end)();
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// A stream of published items, which unsubscribes on drop.
+pub(crate) struct Listening<T: Publishable> {
+    subscribers: Arc<Subscribers<T>>,
+    queue: Arc<BoundedQueue<Arc<T>>>,
+    id: u64,
+}
+
+impl<T: Publishable> Stream for Listening<T> {
+    type Item = T;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        Poll::Ready(match ready!(self.queue.poll_next(cx)) {
+            Some(Item::Next(event)) => Some(Arc::unwrap_or_clone(event)),
+            Some(Item::Lagged(missed)) => Some(T::lagged(missed)),
+            None => None,
+        })
+    }
+}
+
+impl<T: Publishable> Drop for Listening<T> {
+    fn drop(&mut self) {
+        self.subscribers.remove(self.id);
+        self.queue.abandon();
+    }
+}
+
+/// A stream of cluster events: see [`Cluster::events`](crate::Cluster::events). Ends when the last handle is dropped.
+#[must_use = "streams do nothing unless polled"]
+pub struct EventStream(pub(in crate::driver) Listening<ClusterEvent>);
+
+impl Stream for EventStream {
+    type Item = ClusterEvent;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
+        Pin::new(&mut self.0).poll_next(cx)
+    }
+}
+
+impl fmt::Debug for EventStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EventStream").field("id", &self.0.id).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests;

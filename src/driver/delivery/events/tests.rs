@@ -1,0 +1,199 @@
+//! Subscribers, streams and watchers: order, bounds, and readers that misbehave.
+
+use std::{
+    sync::{Barrier, Mutex, mpsc},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, StreamExt};
+
+use super::*;
+use crate::{driver::delivery::bounded_queue::FEED_LEN_MAX, util::sync::lock};
+
+fn event(kind: EventKind) -> ClusterEvent {
+    ClusterEvent::new(kind, None, clock::wall_now(), EventData::None)
+}
+
+fn reason(number: usize) -> ClusterEvent {
+    let data = EventData::Reason(number.to_string());
+    ClusterEvent::new(EventKind::NodeConflict, None, clock::wall_now(), data)
+}
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// The threads of a started cluster.
+fn threads() -> Arc<Threads> {
+    let threads = Arc::<Threads>::default();
+    threads.begin().unwrap();
+    threads
+}
+
+fn subscribers() -> Arc<Subscribers<ClusterEvent>> {
+    Arc::new(Subscribers::new(threads()))
+}
+
+#[test]
+fn events_before_the_first_start_are_delivered_at_it() {
+    let threads = Arc::<Threads>::default();
+    let subscribers = Arc::new(Subscribers::new(Arc::clone(&threads)));
+    let (sender, heard) = mpsc::channel();
+    let _kept = subscribers.subscribe(Box::new(move |event: &ClusterEvent| sender.send(event.kind).unwrap()));
+    subscribers.publish(event(EventKind::SyncSwitched));
+    assert!(heard.try_recv().is_err());
+    threads.begin().unwrap();
+    subscribers.begin();
+    assert_eq!(heard.recv_timeout(LIMIT).unwrap(), EventKind::SyncSwitched);
+}
+
+#[test]
+fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
+    let subscribers = subscribers();
+    let (sender, heard) = mpsc::channel();
+    let _kept = subscribers.subscribe(Box::new(move |event| {
+        sender.send((std::thread::current().id(), event.clone())).unwrap();
+    }));
+    for number in 0..100 {
+        subscribers.publish(reason(number));
+    }
+    for number in 0..100 {
+        let (thread, event) = heard.recv_timeout(LIMIT).unwrap();
+        assert_ne!(thread, std::thread::current().id());
+        assert_eq!(event.data, reason(number).data);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
+    static ASKED: AtomicU64 = AtomicU64::new(0);
+    let threads = Threads::new(|_, job| match ASKED.fetch_add(1, SeqCst) {
+        ..3 => Err(io::Error::other("none left")),
+        _ => std::thread::Builder::new().spawn(job).map(drop),
+    });
+    threads.begin().unwrap();
+    let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
+    let (sender, heard) = mpsc::channel();
+    let subscriber = || Subscriber {
+        skips_records: false,
+        queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
+        callback: Box::new({
+            let sender = sender.clone();
+            move |_: &ClusterEvent| sender.send(()).unwrap()
+        }),
+        has_thread: AtomicBool::new(false),
+    };
+    for _ in 0..10 {
+        subscribers.add(Reader::Callback(Arc::new(subscriber())));
+    }
+    for number in 0..30 {
+        subscribers.publish(reason(number));
+        tokio::time::advance(Duration::from_millis(100)).await;
+    }
+    assert_eq!(ASKED.load(SeqCst), 3);
+    subscribers.publish(reason(30));
+    for _ in 0..10 * 31 {
+        heard.recv_timeout(LIMIT).unwrap();
+    }
+}
+
+#[test]
+fn a_callback_that_panics_is_called_for_the_next_event() {
+    struct Bomb;
+    impl Drop for Bomb {
+        fn drop(&mut self) {
+            panic!("in the drop of a payload");
+        }
+    }
+    let subscribers = subscribers();
+    let (sender, heard) = mpsc::channel();
+    let _kept = subscribers.subscribe(Box::new(move |event| match event.kind {
+        EventKind::NodeDead => std::panic::panic_any(Bomb),
+        kind => sender.send(kind).unwrap(),
+    }));
+    for kind in [EventKind::NodeDead, EventKind::NodeDead, EventKind::NodeJoin] {
+        subscribers.publish(event(kind));
+    }
+    assert_eq!(heard.recv_timeout(LIMIT).unwrap(), EventKind::NodeJoin);
+    assert_eq!(subscribers.panics(), 2);
+}
+
+#[test]
+fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
+    let subscribers = subscribers();
+    let (entered, gate) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
+    let (sender, heard) = mpsc::channel();
+    let at = [Arc::clone(&entered), Arc::clone(&gate)];
+    let first = AtomicBool::new(true);
+    let _slow = subscribers.subscribe(Box::new(move |event| {
+        if first.swap(false, SeqCst) {
+            for barrier in &at {
+                barrier.wait();
+            }
+        }
+        sender.send(event.data.clone()).unwrap();
+    }));
+    let mut quick = subscribers.stream(|_| true);
+    subscribers.publish(reason(0));
+    entered.wait();
+    for number in 1..=FEED_LEN_MAX + 7 {
+        subscribers.publish(reason(number));
+        while quick.next().now_or_never().is_some() {}
+    }
+    gate.wait();
+    let all: Vec<_> = (0..=FEED_LEN_MAX + 1).map(|_| heard.recv_timeout(LIMIT).unwrap()).collect();
+    assert_eq!(all[FEED_LEN_MAX], reason(FEED_LEN_MAX).data);
+    assert_eq!(all[FEED_LEN_MAX + 1], EventData::Lagged { missed: 7 });
+}
+
+#[test]
+fn unsubscribing_from_within_the_callback_ends_the_calls() {
+    let subscribers = subscribers();
+    let own: Arc<Mutex<Option<Subscription>>> = Arc::default();
+    let (sender, heard) = mpsc::channel();
+    let inner = Arc::clone(&own);
+    let subscription = subscribers.subscribe(Box::new(move |_| {
+        if let Some(subscription) = lock(&inner).take() {
+            subscription.unsubscribe();
+        }
+        sender.send(()).unwrap();
+    }));
+    *lock(&own) = Some(subscription);
+    for _ in 0..10 {
+        subscribers.publish(event(EventKind::NodeJoin));
+    }
+    heard.recv_timeout(LIMIT).unwrap();
+    // The callback and its sender go with the thread.
+    assert_eq!(heard.recv_timeout(LIMIT), Err(mpsc::RecvTimeoutError::Disconnected));
+}
+
+#[test]
+fn a_stream_is_drained_before_it_ends_with_the_cluster() {
+    let subscribers = subscribers();
+    let mut stream = subscribers.stream(|_| true);
+    assert!(stream.next().now_or_never().is_none());
+    subscribers.publish(event(EventKind::NodeJoin));
+    subscribers.close();
+    assert_eq!(stream.next().now_or_never().unwrap().unwrap().kind, EventKind::NodeJoin);
+    assert_eq!(stream.next().now_or_never().unwrap(), None);
+    let mut late = subscribers.stream(|_| true);
+    assert_eq!(late.next().now_or_never().unwrap(), None);
+}
+
+#[test]
+fn a_dropped_stream_is_forgotten() {
+    let subscribers = subscribers();
+    drop(subscribers.stream(|_| true));
+    assert!(read(&subscribers.readers).is_empty());
+}
+
+#[cfg(all(feature = "control", unix))]
+#[test]
+fn a_subscriber_without_records_is_not_called_for_them() {
+    let subscribers = Arc::new(Subscribers::<ClusterEvent>::new(threads()));
+    let (sender, kinds) = mpsc::channel();
+    subscribers.subscribe_without_records(Box::new(move |event| sender.send(event.kind).unwrap()));
+    assert!(!subscribers.has_readers());
+    subscribers.publish(event(EventKind::StateChanged));
+    subscribers.publish(event(EventKind::RecordQuarantined));
+    assert_eq!(kinds.recv_timeout(LIMIT), Ok(EventKind::RecordQuarantined));
+    subscribers.close();
+}

@@ -1,0 +1,13 @@
+//! Delivers events, changes of records and direct messages to the program, through bounded queues.
+
+pub(super) mod arrival_times;
+pub(super) mod bounded_queue;
+pub(super) mod change_queue;
+pub(super) mod direct;
+pub(super) mod events;
+pub(super) mod operator_writes;
+mod provider_queue;
+pub(super) mod providers;
+pub(super) mod threads;
+pub(super) mod vanished_records;
+pub(super) mod watchers;

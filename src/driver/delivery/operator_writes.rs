@@ -1,0 +1,30 @@
+//! Marks the writes that an operator makes through the node's own control socket.
+//!
+//! A provider gets no writes of its own node, because the program knows of them. It knows nothing of an operator's.
+//! Commands write in many ways, directly and through tables, so the mark is on the task that answers them.
+
+use crate::{StateChange, SyncableState, proto::Protocol};
+
+tokio::task_local! {
+    static OPERATOR: ();
+}
+
+/// Runs `answer`, and passes its writes to the node's providers as if another node had made them.
+#[cfg(all(feature = "control", unix))]
+pub(crate) fn for_operator<F: Future>(answer: F) -> impl Future<Output = F::Output> {
+    OPERATOR.scope((), answer)
+}
+
+pub(in crate::driver) fn is_operator() -> bool {
+    OPERATOR.try_with(|()| ()).is_ok()
+}
+
+/// The record or the tombstone that an operator has written with this change, if any.
+pub(in crate::driver) fn written(core: &Protocol, change: &StateChange) -> Option<SyncableState> {
+    if !is_operator() {
+        return None;
+    }
+    let changed = change.record()?;
+    let last = core.last_write(&changed.state_type, &changed.key)?;
+    (last.source_node == core.local_node().node_id).then_some(last)
+}

@@ -1,0 +1,204 @@
+//! The queue of records on their way to a provider. When it grows long, it keeps only the newest version of each key.
+
+use std::collections::{HashMap, VecDeque};
+
+use crate::{
+    NodeId, SyncableState,
+    proto::store::{Delivery, ProviderBatch},
+};
+
+/// Queue length from which a newer version replaces a queued one of the same key. Below it a provider sees every
+/// version; above it the number of keys bounds the queue.
+const PENDING_MAX: usize = 4_096;
+
+/// Records in the order of their acceptance: first `records`, then `packed`.
+#[derive(Default)]
+pub(in crate::driver) struct ProviderQueue {
+    records: VecDeque<SyncableState>,
+    /// Left packed for as long as possible, so that the provider's own thread allocates the records.
+    packed: VecDeque<Delivery>,
+    /// The number of records in `packed`.
+    packed_len: usize,
+    /// The number dequeued from `records` so far. A record's index is its sequence number minus this.
+    taken: usize,
+    /// The sequence number of each register's newest record before `indexed`. The record may have been dequeued.
+    newest: HashMap<(String, Option<NodeId>), usize>,
+    indexed: usize,
+}
+
+impl ProviderQueue {
+    pub(in crate::driver) fn len(&self) -> usize {
+        self.records.len() + self.packed_len
+    }
+
+    pub(in crate::driver) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(in crate::driver) fn add(&mut self, delivery: Delivery) {
+        if self.len() + delivery.len() <= PENDING_MAX {
+            self.packed_len += delivery.len();
+            self.packed.push_back(delivery);
+            return;
+        }
+        for record in delivery.records() {
+            self.push(record);
+        }
+    }
+
+    pub(in crate::driver) fn push(&mut self, record: SyncableState) {
+        self.unpack();
+        if self.records.len() < PENDING_MAX {
+            self.records.push_back(record);
+            return;
+        }
+        self.update_index();
+        let place = self.newest.get(&register(&record)).and_then(|number| number.checked_sub(self.taken));
+        match place {
+            Some(place) => self.records[place] = record,
+            None => self.records.push_back(record),
+        }
+    }
+
+    pub(in crate::driver) fn retain(&mut self, wanted: impl FnMut(&SyncableState) -> bool) {
+        self.unpack();
+        self.records.retain(wanted);
+        self.drop_index();
+    }
+
+    pub(in crate::driver) fn take(&mut self, most: usize) -> ProviderBatch {
+        if self.packed.front().is_some_and(|first| first.len() > most) {
+            self.unpack(); // the limit was lowered meanwhile
+        }
+        let mut len = most.min(self.records.len());
+        let mut batch = ProviderBatch { unpacked: self.records.drain(..len).collect(), packed: Vec::new() };
+        self.taken += len;
+        while self.packed.front().is_some_and(|next| len + next.len() <= most)
+            && let Some(delivery) = self.packed.pop_front()
+        {
+            len += delivery.len();
+            self.packed_len -= delivery.len();
+            batch.packed.push(delivery);
+        }
+        if self.newest.len() > 2 * self.len() {
+            self.drop_index(); // most of its entries are stale
+        }
+        batch
+    }
+
+    fn unpack(&mut self) {
+        for delivery in self.packed.drain(..) {
+            self.records.extend(delivery.records());
+        }
+        self.packed_len = 0;
+    }
+
+    /// Indexes only the records queued since the last call, so that a queue that hovers around `PENDING_MAX` stays cheap.
+    fn update_index(&mut self) {
+        let end = self.taken + self.records.len();
+        for number in self.indexed.max(self.taken)..end {
+            self.newest.insert(register(&self.records[number - self.taken]), number);
+        }
+        self.indexed = end;
+    }
+
+    fn drop_index(&mut self) {
+        self.newest = HashMap::new();
+        self.indexed = self.taken;
+    }
+}
+
+fn register(record: &SyncableState) -> (String, Option<NodeId>) {
+    let owner = record.state_type.is_per_node().then(|| record.source_node.clone());
+    (record.key.clone(), owner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Value;
+
+    fn record(key: usize, version: u64) -> SyncableState {
+        let value = Value::encode(&version).unwrap();
+        SyncableState::new("t", format!("k{key}"), value, version, NodeId::new("a").unwrap())
+    }
+
+    #[test]
+    fn a_short_queue_keeps_every_version() {
+        let mut pending = ProviderQueue::default();
+        for version in 1..=100 {
+            pending.add(record(0, version).into());
+        }
+        let versions: Vec<_> = pending.take(200).to_vec().iter().map(|record| record.version).collect();
+        assert_eq!(versions, (1..=100).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_long_queue_is_no_longer_than_there_are_keys() {
+        let mut pending = ProviderQueue::default();
+        for version in 1..=100_000_u64 {
+            pending.add(record(usize::try_from(version % 5_000).unwrap(), version).into());
+        }
+        assert_eq!(pending.len(), 5_000);
+        let mut newest = HashMap::new();
+        while !pending.is_empty() {
+            for record in pending.take(100).to_vec() {
+                newest.insert(record.key, record.version);
+            }
+        }
+        assert_eq!(newest.len(), 5_000);
+        assert!(newest.values().all(|version| *version > 95_000));
+    }
+
+    #[test]
+    fn packed_and_unpacked_records_keep_their_order_within_the_limit_of_a_call() {
+        let mut pending = ProviderQueue::default();
+        for version in 1..=9 {
+            if version == 3 {
+                pending.push(record(0, version));
+            } else {
+                pending.add(record(0, version).into());
+            }
+        }
+        let calls = [(); 3].map(|()| pending.take(4).versions().collect::<Vec<_>>());
+        assert_eq!(calls, [vec![1, 2, 3, 4], vec![5, 6, 7, 8], vec![9]]);
+        assert!(pending.is_empty());
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
+            use proptest::prelude::*;
+            let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
+            proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
+                let mut pending = ProviderQueue::default();
+                let mut version = 0;
+                let mut written = HashMap::new();
+                let mut heard = HashMap::<String, u64>::new();
+                let mut hear = |batch: ProviderBatch| for record in batch.to_vec() {
+                    let before = heard.insert(record.key, record.version);
+                    assert!(before.is_none_or(|before| before < record.version));
+                };
+                for (pushes, takes) in steps {
+                    for _ in 0..pushes {
+                        version += 1;
+                        let new = record(usize::try_from(version * 7_919 % 6_007).unwrap(), version);
+                        written.insert(new.key.clone(), version);
+                        if version % 97 == 0 {
+                            pending.push(new);
+                        } else {
+                            pending.add(new.into());
+                        }
+                    }
+                    hear(pending.take(takes));
+                }
+                while !pending.is_empty() {
+                    hear(pending.take(100));
+                }
+                prop_assert_eq!(written, heard);
+            });
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Reports the records that vanished while the node was stopped.
+//!
+//! The store ends with a run, but a stream's reader and a provider keep their copies. A record that expires meanwhile
+//! leaves no tombstone, and a tombstone removes nothing from an empty store. So the driver remembers the last records of
+//! these readers, and compares them with the store after the next sync.
+
+use std::{collections::BTreeMap, sync::atomic::Ordering::SeqCst};
+
+use crate::{
+    NodeId, StateChange, StateType, SyncableState, driver::Driver, proto::Protocol, util::sync::lock,
+};
+
+/// Records compared under one lock of the core.
+const PAGE: usize = 1_024;
+
+/// The records of earlier runs that no sync has confirmed yet.
+#[derive(Default)]
+pub(in crate::driver) struct LastSeen {
+    /// The key is the type, the record's key and, for a per-node type, the source.
+    records: BTreeMap<(StateType, String, Option<NodeId>), SyncableState>,
+    /// The last handle is gone, so there is no next run.
+    is_closed: bool,
+}
+
+impl LastSeen {
+    pub(in crate::driver) fn extend(&mut self, records: impl IntoIterator<Item = SyncableState>) {
+        for record in records {
+            let owner = record.state_type.is_per_node().then(|| record.source_node.clone());
+            let key = (record.state_type.clone(), record.key.clone(), owner);
+            // A removal that a provider has missed must not hide a later record from the streams.
+            if !record.deleted || !self.records.contains_key(&key) {
+                self.records.insert(key, record);
+            }
+        }
+    }
+
+    pub(in crate::driver) fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    fn take_page(&mut self) -> Vec<SyncableState> {
+        std::iter::from_fn(|| self.records.pop_first()).map(|(_, record)| record).take(PAGE).collect()
+    }
+}
+
+impl Driver {
+    /// Remembers the records that streams and providers have got from a run that ends.
+    pub(in crate::driver) fn remember_records(&self, core: &Protocol) {
+        if lock(&self.last_seen).is_closed {
+            return;
+        }
+        let mut types = self.watchers.streamed_types();
+        types.extend(self.providers.types());
+        for state_type in types {
+            let mut next = Some(0);
+            while let Some(first) = next {
+                let (page, rest) = core.states_from(&state_type, first);
+                lock(&self.last_seen).extend(page);
+                next = rest;
+            }
+        }
+        self.watchers.have_old_records.store(self.has_records_to_compare(), SeqCst);
+    }
+
+    pub(in crate::driver) fn has_records_to_compare(&self) -> bool {
+        !lock(&self.last_seen).records.is_empty()
+    }
+
+    /// Reports a page of vanished records, after a sync with `peers` nodes. Returns whether there may be more.
+    pub(in crate::driver) fn report_vanished_page(&self, core: &Protocol, peers: usize) -> bool {
+        let page = lock(&self.last_seen).take_page();
+        let is_full = page.len() == PAGE;
+        for old in page.into_iter().filter(|old| !core.is_shown(old)) {
+            // A node without peers has only lost its store. A provider may have the last copy, so it keeps that.
+            if peers > 0 {
+                self.providers.vanished(old.gone());
+            }
+            if !old.deleted {
+                self.watchers.publish_to_streams(&StateChange::Removed { old });
+            }
+        }
+        self.watchers.have_old_records.store(is_full, SeqCst);
+        is_full
+    }
+}

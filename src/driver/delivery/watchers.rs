@@ -1,0 +1,282 @@
+//! Delivers a type's records and then its changes, to the program's streams and to the feeds of maps and tables.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, RwLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    task::{Context, Poll, ready},
+};
+
+use futures_core::Stream;
+
+use super::change_queue::{ChangeQueue, ChangeReader, TableInput};
+use crate::{
+    StateChange, StateType, SyncableState,
+    driver::Driver,
+    proto::{Protocol, store::PAGE},
+    util::sync::{lock, read, write},
+};
+
+struct Watcher {
+    queue: Arc<Mutex<ChangeQueue>>,
+    /// Tables also receive the records of dead nodes, and inputs other than records.
+    by_table: bool,
+}
+
+/// The queues of all `StateStream`s, by type.
+#[derive(Default)]
+pub(crate) struct Watchers {
+    queues: RwLock<BTreeMap<(StateType, u64), Watcher>>,
+    last_id: AtomicU64,
+    closed: AtomicBool,
+    /// Readers may have records of an earlier run that have not been compared with the store.
+    pub(super) have_old_records: AtomicBool,
+}
+
+impl Watchers {
+    /// Publishes a change of the visible records.
+    pub(crate) fn publish(&self, change: &StateChange) {
+        let hears = |of: &StateType, watcher: &Watcher| !watcher.by_table || !of.stops_counting_at_death();
+        self.publish_to(change, 0, hears);
+    }
+
+    /// Publishes a change of the store to tables, whether or not the record is visible.
+    pub(crate) fn publish_stored(&self, change: &StateChange, epoch: u64) {
+        self.publish_to(change, epoch, |_, watcher| watcher.by_table);
+    }
+
+    /// Publishes a change to the program's streams alone.
+    pub(super) fn publish_to_streams(&self, change: &StateChange) {
+        self.publish_to(change, 0, |_, watcher| !watcher.by_table);
+    }
+
+    /// The types that the program's streams follow.
+    pub(super) fn streamed_types(&self) -> BTreeSet<StateType> {
+        let queues = read(&self.queues);
+        queues.iter().filter(|(_, watcher)| !watcher.by_table).map(|((of, _), _)| of.clone()).collect()
+    }
+
+    fn publish_to(&self, change: &StateChange, epoch: u64, hears: impl Fn(&StateType, &Watcher) -> bool) {
+        let queues = read(&self.queues);
+        if queues.is_empty() {
+            return;
+        }
+        let Some(state_type) = change.record().map(|record| &record.state_type) else { return };
+        let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
+        for (_, watcher) in queues.range(all).filter(|(_, watcher)| hears(state_type, watcher)) {
+            lock(&watcher.queue).push_change(change, epoch, self.have_old_records.load(SeqCst));
+        }
+    }
+
+    pub(crate) fn notify_tables(&self, news: &TableInput) {
+        self.notify_tables_of(news, |_| true);
+    }
+
+    pub(crate) fn notify_tables_of(&self, news: &TableInput, is_meant: impl Fn(&StateType) -> bool) {
+        let queues = read(&self.queues);
+        for (_, watcher) in queues.iter().filter(|((of, _), watcher)| watcher.by_table && is_meant(of)) {
+            lock(&watcher.queue).push(news.clone());
+        }
+    }
+
+    pub(crate) fn watch(&self, state_type: &StateType) -> bool {
+        let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
+        read(&self.queues).range(all).next().is_some()
+    }
+
+    /// Each watcher's queue length, and its peak since the last call.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
+        read(&self.queues).values().map(|watcher| lock(&watcher.queue).take_lengths()).collect()
+    }
+
+    fn add(
+        &self,
+        state_type: &StateType,
+        capacity: usize,
+        reader: ChangeReader,
+    ) -> (u64, Arc<Mutex<ChangeQueue>>) {
+        let id = self.last_id.fetch_add(1, SeqCst) + 1;
+        let queue = Arc::new(Mutex::new(ChangeQueue::new(reader, capacity)));
+        let watcher = Watcher { queue: Arc::clone(&queue), by_table: reader == ChangeReader::Feed };
+        write(&self.queues).insert((state_type.clone(), id), watcher);
+        if self.closed.load(SeqCst) {
+            self.close();
+        }
+        (id, queue)
+    }
+
+    pub(crate) fn close(&self) {
+        self.closed.store(true, SeqCst);
+        let queues = std::mem::take(&mut *write(&self.queues));
+        for watcher in queues.values() {
+            lock(&watcher.queue).close();
+        }
+    }
+}
+
+/// The records of a type, then every change: see [`Cluster::watch`](crate::Cluster::watch). Ends when the
+/// last handle of the cluster is gone.
+#[must_use = "streams do nothing unless polled"]
+pub struct StateStream {
+    driver: Weak<Driver>,
+    watchers: Arc<Watchers>,
+    key: (StateType, u64),
+    queue: Arc<Mutex<ChangeQueue>>,
+    by_table: bool,
+    /// The start of the next page of existing records; `None` after the last.
+    next_page: Option<u32>,
+    /// Items to yield before those in the queue.
+    ready: VecDeque<TableInput>,
+}
+
+impl StateStream {
+    pub(in crate::driver) fn new(
+        driver: &Arc<Driver>,
+        state_type: &StateType,
+        capacity: usize,
+        reader: ChangeReader,
+    ) -> Self {
+        let watchers = Arc::clone(&driver.watchers);
+        let (id, queue) = watchers.add(state_type, capacity, reader);
+        let mut stream = Self {
+            driver: Arc::downgrade(driver),
+            watchers,
+            key: (state_type.clone(), id),
+            queue,
+            by_table: reader == ChangeReader::Feed,
+            next_page: Some(0),
+            ready: VecDeque::new(),
+        };
+        stream.read_page(); // now, however late the first poll comes
+        stream
+    }
+
+    /// Replays all existing records.
+    pub(crate) fn read_again(&mut self) {
+        self.next_page = Some(0);
+    }
+
+    /// Whether existing records remain to be yielded.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.next_page.is_some() || !self.ready.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(in crate::driver) fn waiting(&self) -> usize {
+        self.ready.len()
+    }
+
+    /// Reads a page of existing records, and the changes since the previous page.
+    ///
+    /// A put that a later page covers is skipped: that page has the current value. Removals are always kept, since the
+    /// record may have been yielded earlier from another position.
+    fn read_page(&mut self) {
+        let Some(first) = self.next_page.take() else { return };
+        let Some(driver) = self.driver.upgrade() else { return };
+        if let Some(run) = driver.run() {
+            run.give_way();
+        }
+        // Under one lock of the core, so that no change falls between the queue and the page.
+        let read = driver.read(|core| {
+            let earlier = lock(&self.queue).take_all();
+            (earlier, self.page_at(core, first))
+        });
+        let Some((earlier, (page, next))) = read else { return };
+        let mut earlier = earlier.peekable();
+        while earlier.peek().is_some() {
+            let mut slice: Vec<_> = earlier.by_ref().take(PAGE as usize).collect();
+            driver.read(|core| slice.retain(|news| !is_covered(core, news, first)));
+            self.ready.extend(slice);
+        }
+        let put = |(new, epoch)| TableInput::Record(StateChange::Put { new, old: None }, epoch);
+        self.ready.extend(page.into_iter().map(put));
+        self.next_page = next;
+    }
+
+    /// A page of records with their epochs, and the start of the next.
+    fn page_at(&self, core: &Protocol, first: u32) -> (Vec<(SyncableState, u64)>, Option<u32>) {
+        if self.by_table {
+            return core.stored_from(&self.key.0, first);
+        }
+        let (page, next) = core.states_from(&self.key.0, first);
+        (page.into_iter().map(|record| (record, 0)).collect(), next)
+    }
+
+    pub(crate) fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<Option<TableInput>> {
+        while self.ready.is_empty() && self.next_page.is_some() {
+            self.read_page();
+        }
+        match self.ready.pop_front() {
+            Some(news) => Poll::Ready(Some(news)),
+            None => lock(&self.queue).poll_next(cx),
+        }
+    }
+}
+
+/// Whether an input is the put of a record that lies in a page from `first` on.
+fn is_covered(core: &Protocol, news: &TableInput, first: u32) -> bool {
+    let TableInput::Record(StateChange::Put { new, .. }, _) = news else { return false };
+    core.place_of(new).is_some_and(|place| place >= first)
+}
+
+impl Stream for StateStream {
+    type Item = StateChange;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<StateChange>> {
+        loop {
+            match ready!(self.poll_news(cx)) {
+                Some(TableInput::Record(change, _)) => return Poll::Ready(Some(change)),
+                Some(_) => {} // for tables
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+}
+
+impl Drop for StateStream {
+    fn drop(&mut self) {
+        write(&self.watchers.queues).remove(&self.key);
+    }
+}
+
+impl fmt::Debug for StateStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateStream").field("state_type", &self.key.0).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, StreamExt};
+
+    use super::*;
+
+    #[test]
+    fn a_dropped_stream_is_forgotten() {
+        let driver = Driver::new(crate::Config::default()).unwrap();
+        drop(driver.watch(&StateType::HEALTH));
+        assert!(read(&driver.watchers.queues).is_empty());
+    }
+
+    #[test]
+    fn a_watcher_hears_of_its_own_type_only() {
+        let driver = Driver::new(crate::Config::default()).unwrap();
+        let put = |state_type: &str| {
+            let value = crate::Value::encode(&1).unwrap();
+            let new = crate::SyncableState::new(state_type, "k", value, 1, crate::NodeId::new("a").unwrap());
+            StateChange::Put { new, old: None }
+        };
+        let mut stream = driver.watch(&StateType::from("b"));
+        for state_type in ["a", "b", "c"] {
+            driver.watchers.publish(&put(state_type));
+        }
+        let Some(StateChange::Put { new, .. }) = stream.next().now_or_never().unwrap() else { panic!() };
+        assert_eq!(new.state_type.as_str(), "b");
+        assert!(stream.next().now_or_never().is_none());
+    }
+}

@@ -1,0 +1,305 @@
+//! Chooses the address that this node advertises to its peers.
+//!
+//! A configured address or name takes precedence. Otherwise a node bound to the wildcard address advertises the source
+//! address from which it reaches most seeds and peers. The address that peers observe is logged, but never adopted.
+//!
+//! A loopback is advertised only until the node knows of another host, even if it is configured. That host would dial
+//! itself (RFC 1122 §3.2.1.3 g).
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{Weak, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use tokio::time::{sleep, timeout};
+
+use super::routes::{ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source};
+use crate::{
+    LastProbe, NodeId, NodeInfo, ProbeOutcome,
+    config::{Advertise, Host, is_loopback},
+    driver::running::Running,
+    proto::{Protocol, time::wall_ms},
+    types::error::OneLine,
+    util::{clock, log_backoff::Repeats, sync::lock},
+    wire::limits::HANDSHAKE,
+};
+
+/// How often an advertised name is resolved.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+/// How often to check that the host still has the advertised address.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const RESOLVE_MAX: Duration = Duration::from_secs(5);
+
+/// Resolves the advertised host.
+async fn resolve(advertise: &Advertise, bound: IpAddr, current: Option<IpAddr>) -> Result<IpAddr, String> {
+    let name = match &advertise.host {
+        Host::Ip(ip) => return Ok(*ip),
+        Host::Name(name) => name,
+    };
+    let lookup = timeout(RESOLVE_MAX, tokio::net::lookup_host((name.as_str(), 0))).await;
+    let found = lookup.map_err(|_| "it was not resolved within 5 s")?.map_err(|error| error.to_string())?;
+    Advertise::best_of(found.map(|address| address.ip()), bound, current)
+        .ok_or_else(|| "it has no address".into())
+}
+
+/// Resolves at start-up, where a failure is only logged.
+pub(in crate::driver) async fn resolve_first(advertise: &Advertise, bound: IpAddr) -> Option<IpAddr> {
+    match resolve(advertise, bound, None).await {
+        Ok(ip) => Some(ip),
+        Err(fault) => {
+            warn_unresolved(advertise, &fault, 1);
+            None
+        }
+    }
+}
+
+fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
+    if let Host::Name(name) = &advertise.host {
+        tracing::warn!(
+            target: "phalanx::driver::advertise",
+            name,
+            fault,
+            times,
+            advice = "repair DNS; the lookup is repeated",
+            "advertise-address: cannot resolve the name; advertising another address meanwhile"
+        );
+    }
+}
+
+/// Keeps a configured address up to date until the run ends.
+pub(in crate::driver) async fn follow_given(run: Weak<Running>, advertise: Advertise) {
+    tokio::join!(keep_resolving(&run, &advertise), keep_checking(&run));
+}
+
+async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
+    let mut faults = Repeats::default();
+    loop {
+        let Some((bound, current)) = run.upgrade().map(|run| (run.bound, run.advertised())) else {
+            return;
+        };
+        let resolved = resolve(advertise, bound.ip(), Some(current.ip())).await;
+        let Some(run) = run.upgrade() else { return };
+        match resolved {
+            Ok(ip) => run.advertise_given(advertise.at(ip, bound)),
+            Err(fault) => {
+                if let Some(times) = faults.note(clock::monotonic()) {
+                    warn_unresolved(advertise, &fault, times);
+                }
+            }
+        }
+        drop(run); // do not keep it alive while waiting
+        if matches!(advertise.host, Host::Ip(_)) {
+            return;
+        }
+        sleep(RESOLVE_INTERVAL).await;
+    }
+}
+
+/// Keeps a detected address up to date until the run ends.
+pub(in crate::driver) async fn follow_host(run: Weak<Running>) {
+    if let Some(run) = run.upgrade().filter(|run| !run.bound.ip().is_unspecified()) {
+        run.advertise_at(run.bound);
+        return;
+    }
+    keep_checking(&run).await;
+}
+
+/// Chooses again whenever the advertised address is a loopback, or the host has lost a detected one.
+async fn keep_checking(run: &Weak<Running>) {
+    loop {
+        let Some(run) = run.upgrade() else { return };
+        let current = run.advertised().ip();
+        if is_loopback(current) || (run.detects_address() && !is_local(current)) {
+            run.choose_address(None);
+        }
+        drop(run);
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+impl Running {
+    fn advertise_at(&self, address: SocketAddr) {
+        self.step(|protocol, now| {
+            // Checked under the core's lock, since another host may have connected during the choice.
+            if !self.is_withheld(address.ip()) {
+                protocol.move_to(address, now);
+            }
+        });
+    }
+
+    fn is_withheld(&self, ip: IpAddr) -> bool {
+        is_loopback(ip) && self.address_hints.has_other_hosts.load(SeqCst)
+    }
+
+    fn detects_address(&self) -> bool {
+        self.address_hints.is_given_replaced.load(SeqCst)
+            || self.driver().is_some_and(|driver| driver.setup().checked.advertise.is_none())
+    }
+
+    fn advertise_given(&self, address: SocketAddr) {
+        if is_loopback(address.ip()) {
+            self.note_hosts(&self.seeds_and_peers(None));
+        }
+        if self.is_withheld(address.ip()) {
+            self.replace_given(address.ip());
+            self.choose_address(None);
+        } else {
+            self.address_hints.is_given_replaced.store(false, SeqCst);
+            self.advertise_at(address);
+        }
+    }
+
+    fn replace_given(&self, loopback: IpAddr) {
+        let was_replaced = self.address_hints.is_given_replaced.swap(true, SeqCst);
+        if !was_replaced {
+            tracing::warn!(
+                target: "phalanx::driver::advertise",
+                %loopback,
+                advice = "remove advertise-address, or give it an address that other hosts can reach",
+                "advertise-address: other hosts cannot reach a loopback; advertising a detected address"
+            );
+        }
+    }
+
+    /// Chooses the advertised address from the seeds, the peers and a `newcomer`, unless a usable one is configured.
+    fn choose_address(&self, newcomer: Option<SocketAddr>) {
+        let bound = self.bound;
+        let current = self.advertised().ip();
+        let is_detected = self.detects_address();
+        let is_settled = if is_detected { current == bound.ip() } else { !is_loopback(current) };
+        if is_settled || is_loopback(bound.ip()) {
+            return;
+        }
+        let others = self.seeds_and_peers(newcomer);
+        self.note_hosts(&others);
+        if !is_detected {
+            if !self.is_withheld(current) {
+                return;
+            }
+            self.replace_given(current);
+        }
+        if !bound.ip().is_unspecified() {
+            self.advertise_at(bound);
+            return;
+        }
+        let local = Some(current).filter(|current| is_local(*current));
+        let ip = choose(bound.ip(), local, &others, |target| source(bound.ip(), target));
+        if ip != current {
+            self.advertise_at(SocketAddr::new(ip, bound.port()));
+        }
+    }
+
+    fn seeds_and_peers(&self, newcomer: Option<SocketAddr>) -> Vec<SocketAddr> {
+        let mut peers = self.transport().map(|transport| transport.remotes(ROUTES_MAX)).unwrap_or_default();
+        peers.extend(newcomer);
+        if is_loopback(self.advertised().ip()) {
+            // A peer on this host passes the loopback on to members that have no connection to this node.
+            let members = self.read(Protocol::peer_addresses).unwrap_or_default().into_iter();
+            peers.extend(members.filter(|member| is_routable(member.ip())).take(ROUTES_MAX));
+        }
+        let mut all = lock(&self.address_hints.seeds).clone();
+        for peer in peers {
+            if !all.contains(&peer) {
+                all.push(peer);
+            }
+        }
+        all
+    }
+
+    fn note_hosts(&self, addresses: &[SocketAddr]) {
+        if addresses.iter().any(|address| is_other_host(self.bound.ip(), *address)) {
+            self.address_hints.has_other_hosts.store(true, SeqCst);
+        }
+    }
+
+    /// Gives up a loopback before an authenticated peer on another host is sent this node's address.
+    pub(in crate::driver) fn prepare_address_for(&self, remote: SocketAddr) {
+        if is_loopback(self.advertised().ip()) && !is_loopback(remote.ip()) {
+            self.choose_address(Some(remote));
+        }
+    }
+
+    /// Records resolved seeds. Called before they are dialled, so that the hello carries the right address.
+    pub(super) fn note_seeds_at<'a>(&self, found: impl Iterator<Item = &'a SocketAddr>) {
+        let mut seeds = lock(&self.address_hints.seeds);
+        let known = seeds.clone();
+        seeds.extend(found.filter(|address| !known.contains(address)).take(ROUTES_MAX));
+        let surplus = seeds.len().saturating_sub(ROUTES_MAX);
+        seeds.drain(..surplus);
+        drop(seeds);
+        self.choose_address(None);
+    }
+
+    pub(in crate::driver) fn note_peer_at(&self, remote: SocketAddr) {
+        let from = source(self.bound.ip(), remote);
+        if from.is_some_and(|from| is_routable(from) && from != self.advertised().ip()) {
+            self.choose_address(None);
+        }
+    }
+
+    /// Warns that a peer sees this node at an address other than the advertised one. If the host has both, either may
+    /// work, so there is no warning unless the advertised one is a loopback.
+    pub(in crate::driver) fn note_seen_at(&self, by: &NodeId, seen: SocketAddr) {
+        self.choose_address(None);
+        let current = self.advertised();
+        let is_current = current.ip().to_canonical() == seen.ip().to_canonical();
+        let is_near = is_local(seen.ip()) || is_link_local(seen.ip());
+        if is_current || is_near && is_routable(current.ip()) {
+            return;
+        }
+        let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
+        if let Some(times) = times {
+            tracing::warn!(
+                target: "phalanx::driver::advertise",
+                %seen,
+                %by,
+                told = %current,
+                times,
+                advice = "set advertise-address, unless it is right already",
+                "peers see this node at another address than it advertises; is advertise-address missing?"
+            );
+        }
+    }
+
+    /// Warns that a member answers indirect pings but cannot be dialled. If no two nodes can dial each other, the
+    /// cluster depends on the seed that they joined through. If its whole zone is affected, the address is not the cause.
+    pub(in crate::driver) fn note_unreachable(&self, peer: &NodeId) {
+        let Some((error, at)) = self.unanswered_dial(peer) else { return };
+        let began = at.checked_sub(HANDSHAKE).unwrap_or(at);
+        let lived = |member: &NodeInfo| {
+            let was_reached = |probe: LastProbe| probe.outcome == ProbeOutcome::Reached && probe.at >= began;
+            // A member that started after the dial was simply down.
+            member.epoch < wall_ms(began) && member.last_probe.is_some_and(was_reached)
+        };
+        let member = self.read(|protocol| protocol.node(peer)).flatten().filter(lived);
+        let Some(NodeInfo { address, zone, reached_through: Some(through), .. }) = member else { return };
+        let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else { return };
+        if self.read(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
+            let zone = zone.unwrap_or_default();
+            tracing::warn!(
+                target: "phalanx::driver::advertise",
+                zone,
+                %through,
+                times,
+                advice = "open UDP between the sites, unless they are meant to meet at a hub",
+                "a zone is reached only through another node"
+            );
+        } else {
+            let current = self.advertised();
+            let seen = self.read(Protocol::seen_elsewhere).flatten().unwrap_or(current);
+            tracing::warn!(
+                target: "phalanx::driver::advertise",
+                %peer,
+                %address,
+                %through,
+                error = %OneLine(&error),
+                told = %current,
+                %seen,
+                times,
+                advice = "correct advertise-address on that member, or open UDP between the two",
+                "a member is alive but unreachable at its advertised address; is its advertise-address right?"
+            );
+        }
+    }
+}

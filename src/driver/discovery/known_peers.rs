@@ -1,0 +1,109 @@
+//! Remembers peers across runs, so that a restarted node finds its cluster without seeds.
+//!
+//! A peer's absence is measured in this node's running time: neither downtime nor a step of the wall clock is evidence
+//! that the peer is gone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Mutex,
+    time::Duration,
+};
+
+use crate::util::sync::lock;
+
+/// A peer that has been absent for this long is overdue.
+pub(super) const ABSENT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The most addresses kept; those absent longest go first. Any one of them leads to the cluster.
+const PEERS_MAX: usize = 4_096;
+
+/// The peers of any run of this handle that have not left.
+#[derive(Debug, Default)]
+pub(in crate::driver) struct KnownPeers(Mutex<Absences>);
+
+#[derive(Debug, Default)]
+struct Absences {
+    by_peer: BTreeMap<SocketAddr, Duration>,
+    /// The run, and its uptime, up to which the absences are counted.
+    counted: (u64, Duration),
+}
+
+impl KnownPeers {
+    /// Adds the peers of a state file, each with its absence when the file was written.
+    pub(in crate::driver) fn adopt(&self, peers: impl IntoIterator<Item = (SocketAddr, Duration)>) {
+        let mut absences = lock(&self.0);
+        for (peer, absence) in peers {
+            absences.by_peer.entry(peer).or_insert(absence);
+        }
+    }
+
+    /// Notes the live peers of a run, and forgets overdue ones. A lone node forgets none: it may be cut off itself.
+    pub(in crate::driver) fn see(&self, live: &BTreeSet<SocketAddr>, run_id: u64, uptime: Duration) {
+        let Absences { by_peer, counted } = &mut *lock(&self.0);
+        let passed = if counted.0 == run_id { uptime.saturating_sub(counted.1) } else { uptime };
+        *counted = (run_id, uptime);
+        for absence in by_peer.values_mut() {
+            *absence = absence.saturating_add(passed);
+        }
+        by_peer.extend(live.iter().map(|peer| (*peer, Duration::ZERO)));
+        by_peer.retain(|_, absence| live.is_empty() || *absence < ABSENT_MAX);
+        if by_peer.len() > PEERS_MAX {
+            let mut peers = Vec::from_iter(std::mem::take(by_peer));
+            peers.sort_by_key(|(_, absence)| *absence);
+            by_peer.extend(peers.into_iter().take(PEERS_MAX));
+        }
+    }
+
+    pub(in crate::driver) fn remove(&self, has_left: impl Fn(&SocketAddr) -> bool) {
+        lock(&self.0).by_peer.retain(|peer, _| !has_left(peer));
+    }
+
+    /// Each peer with its absence.
+    pub(in crate::driver) fn all(&self) -> Vec<(SocketAddr, Duration)> {
+        lock(&self.0).by_peer.iter().map(|(peer, absence)| (*peer, *absence)).collect()
+    }
+
+    pub(super) fn are_all_overdue(&self) -> bool {
+        lock(&self.0).by_peer.values().all(|absence| *absence >= ABSENT_MAX)
+    }
+
+    #[cfg(feature = "testing")]
+    pub(in crate::driver) fn forget(&self) {
+        lock(&self.0).by_peer.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    fn at(port: u16) -> SocketAddr {
+        ([10, 0, 0, 1], port).into()
+    }
+
+    #[test]
+    fn a_peer_is_forgotten_after_a_day_of_running_time_across_restarts() {
+        let peers = KnownPeers::default();
+        peers.adopt([(at(1), 3 * HOUR)]);
+        for (run_id, hours) in [(1, 5), (1, 10), (2, 10)] {
+            peers.see(&[at(2)].into(), run_id, hours * HOUR);
+        }
+        assert_eq!(peers.all(), [(at(1), 23 * HOUR), (at(2), Duration::ZERO)]);
+        peers.see(&[at(2)].into(), 3, HOUR);
+        assert_eq!(peers.all(), [(at(2), Duration::ZERO)]);
+    }
+
+    #[test]
+    fn changing_addresses_displace_the_oldest_ones() {
+        let peers = KnownPeers::default();
+        peers.see(&(0..4_000).map(at).collect(), 1, HOUR);
+        peers.see(&(4_000..8_000).map(at).collect(), 1, 2 * HOUR);
+        let all = peers.all();
+        assert_eq!(
+            (all.len(), all.iter().filter(|(_, absence)| absence.is_zero()).count()),
+            (PEERS_MAX, 4_000)
+        );
+    }
+}

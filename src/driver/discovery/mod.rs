@@ -1,0 +1,8 @@
+//! Finds peers through seeds, DNS and earlier runs, and chooses the address at which they find this node.
+
+pub(super) mod advertise;
+pub(super) mod known_peers;
+pub(super) mod routes;
+pub(super) mod seeds;
+#[cfg(feature = "srv")]
+pub(crate) mod srv;

@@ -1,0 +1,241 @@
+//! Looks up the host's addresses and routes, to find the address that peers can reach.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    sync::{Mutex, atomic::AtomicBool},
+};
+
+use crate::{config::Seed, util::log_backoff::Repeats};
+
+/// The most seed addresses, and the most peer addresses, that are considered. Each costs a route lookup.
+pub(super) const ROUTES_MAX: usize = 32;
+
+/// Inputs to the choice of the advertised address, and the back-off of its warnings.
+pub(in crate::driver) struct AddressHints {
+    /// Resolved seed addresses, newest last.
+    pub(in crate::driver) seeds: Mutex<Vec<SocketAddr>>,
+    /// A seed or peer has been on another host. The run never moves to a loopback after that.
+    pub(super) has_other_hosts: AtomicBool,
+    /// A detected address stands in for the configured one, which is of no use to other hosts.
+    pub(super) is_given_replaced: AtomicBool,
+    pub(in crate::driver) seen_elsewhere: Mutex<Repeats>,
+    pub(super) unreachable: Mutex<Repeats>,
+}
+
+impl AddressHints {
+    pub(in crate::driver) fn new(seeds: &[Seed]) -> Self {
+        Self {
+            seeds: Mutex::new(addresses(seeds)),
+            has_other_hosts: AtomicBool::new(false),
+            is_given_replaced: AtomicBool::new(false),
+            seen_elsewhere: Mutex::default(),
+            unreachable: Mutex::default(),
+        }
+    }
+}
+
+/// Whether this host has the address: it can be bound and reached from itself.
+///
+/// Binding alone proves nothing, since balancers with floating addresses set `net.ipv4.ip_nonlocal_bind`. But Linux
+/// refuses to send from a foreign IPv4 address, and reaches a local IPv6 address from that very address.
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    // Both can be bound, but identify no host.
+    if ip.is_unspecified() || ip.is_multicast() {
+        return false;
+    }
+    let itself = SocketAddr::new(ip, 9);
+    let is_sender = UdpSocket::bind(SocketAddr::new(ip, 0)).and_then(|socket| socket.connect(itself)).is_ok();
+    is_sender && (ip.is_ipv4() || source(Ipv6Addr::UNSPECIFIED.into(), itself) == Some(ip))
+}
+
+/// Whether the address belongs to another host, which a socket bound like ours can reach.
+pub(super) fn is_other_host(bound: IpAddr, address: SocketAddr) -> bool {
+    is_routable(bound)
+        && is_routable(address.ip())
+        && source(bound, address).is_some_and(is_routable)
+        && !is_local(address.ip())
+}
+
+/// The address to advertise at start-up. Seeds given by name are ignored: resolving them could delay the start.
+pub(in crate::driver) fn at_start(bound: SocketAddr, seeds: &[Seed]) -> SocketAddr {
+    if !bound.ip().is_unspecified() {
+        return bound;
+    }
+    let ip = choose(bound.ip(), None, &addresses(seeds), |target| source(bound.ip(), target));
+    SocketAddr::new(ip, bound.port())
+}
+
+fn addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
+    let address = |seed: &Seed| if let Seed::Address(address) = seed { Some(*address) } else { None };
+    seeds.iter().filter_map(address).take(ROUTES_MAX).collect()
+}
+
+/// Chooses the address for a wildcard socket. `current` is the advertised address, if the host still has it; `route`
+/// gives the source address for a destination.
+///
+/// In order of preference: the source for most of `others`; a local address among `others` (a shared seed list names
+/// this host too); `current`; a loopback, if all `others` are local; the source of the default route; the loopback.
+pub(super) fn choose(
+    bound: IpAddr,
+    current: Option<IpAddr>,
+    others: &[SocketAddr],
+    route: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> IpAddr {
+    let current = current.filter(|ip| is_routable(*ip));
+    let routes = others.iter().filter_map(|other| Some((route(*other)?, other.ip().to_canonical())));
+    let (routable, others): (Vec<_>, Vec<_>) = routes.partition(|(from, _)| is_routable(*from));
+    let (own, elsewhere): (Vec<_>, Vec<_>) = routable.into_iter().partition(|(from, to)| from == to);
+    let here = if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads there.
+    let far_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
+    let far_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
+    most_frequent(&elsewhere, current)
+        // Second, because a seed may be a floating address (VRRP) that is only here for now.
+        .or_else(|| most_frequent(&own, current))
+        .or(current)
+        .or_else(|| others.iter().map(|(from, _)| *from).find(|from| from.to_canonical().is_loopback()))
+        .or_else(|| route(far_v6).filter(|from| is_routable(*from)))
+        .or_else(|| route(far_v4))
+        .unwrap_or(here)
+}
+
+/// The most frequent source of these routes. A tie goes to `current`, to avoid flapping, or else to the first.
+fn most_frequent(routes: &[(IpAddr, IpAddr)], current: Option<IpAddr>) -> Option<IpAddr> {
+    let count = |ip: IpAddr| routes.iter().filter(|(from, _)| *from == ip).count();
+    let most = routes.iter().map(|(from, _)| count(*from)).max()?;
+    current
+        .filter(|current| count(*current) == most)
+        .or_else(|| routes.iter().map(|(from, _)| *from).find(|from| count(*from) == most))
+}
+
+/// Whether other hosts can use the address. A link-local one needs a scope id, which differs between hosts.
+pub(super) fn is_routable(ip: IpAddr) -> bool {
+    !ip.to_canonical().is_loopback() && !is_link_local(ip)
+}
+
+pub(super) fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
+/// The source address that a socket bound like ours would use for `target`; `None` without a route.
+///
+/// Connecting a UDP socket only looks up the route and sends nothing.
+pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpAddr> {
+    let mut target = target;
+    target.set_ip(target.ip().to_canonical());
+    let any = match (bound, target) {
+        (_, SocketAddr::V4(_)) => IpAddr::V4(Ipv4Addr::UNSPECIFIED), // one bound to `::` takes IPv4 as well
+        (IpAddr::V6(_), SocketAddr::V6(_)) => bound,
+        (IpAddr::V4(_), SocketAddr::V6(_)) => return None,
+    };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
+    socket.connect(target).ok()?;
+    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advertised(bound: &str, seeds: &[&str]) -> SocketAddr {
+        let seeds: Vec<_> = seeds.iter().map(|seed| Seed::parse(seed).unwrap()).collect();
+        at_start(bound.parse().unwrap(), &seeds)
+    }
+
+    #[test]
+    fn a_bound_address_is_advertised_as_it_is() {
+        assert_eq!(advertised("127.0.0.2:7946", &["192.0.2.7:1"]), "127.0.0.2:7946".parse().unwrap());
+    }
+
+    #[test]
+    fn the_way_to_the_seeds_decides_and_the_port_is_the_bound_one() {
+        assert_eq!(advertised("0.0.0.0:4711", &["127.0.0.1:7946"]), "127.0.0.1:4711".parse().unwrap());
+        // A list that all nodes share may begin with this very host.
+        let default = advertised("0.0.0.0:4711", &[]);
+        if !default.ip().is_loopback() {
+            let seeds = ["127.0.0.1:7946", "192.0.2.7:7946"];
+            assert_eq!(advertised("0.0.0.0:4711", &seeds), default);
+        }
+    }
+
+    #[test]
+    fn a_host_has_its_own_addresses_and_no_others() {
+        let is_ours = |ip: &str| is_local(ip.parse().unwrap());
+        assert!(is_ours("127.0.0.1") && is_ours("127.0.0.2"));
+        assert!(!is_ours("192.0.2.1") && !is_ours("2001:db8::1"));
+        assert!(!is_ours("0.0.0.0") && !is_ours("::"));
+        assert!(!is_ours("239.1.2.3") && !is_ours("ff02::1"), "a group can be bound, and is no host");
+        let default = advertised("0.0.0.0:4711", &[]).ip();
+        assert!(is_local(default), "{default}");
+    }
+
+    #[test]
+    fn without_seeds_by_address_something_is_advertised_that_is_an_address() {
+        for seeds in [&[][..], &["lb-1.invalid:7946"], &["[2001:db8::7]:7946"]] {
+            let current = advertised("0.0.0.0:4711", seeds);
+            assert!(
+                current.is_ipv4() && !current.ip().is_unspecified() && current.port() == 4711,
+                "{current}"
+            );
+        }
+        assert!(!advertised("[::]:4711", &[]).ip().is_unspecified());
+    }
+
+    /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and `fd00::1` (cluster).
+    fn chosen(current: Option<&str>, others: &[&str]) -> String {
+        let others: Vec<_> = others.iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946)).collect();
+        let route = |target: SocketAddr| {
+            let from = match target.ip() {
+                IpAddr::V4(ip) if ip.is_loopback() => "127.0.0.1",
+                IpAddr::V4(ip) if ip.octets()[0] == 10 => "10.9.0.1",
+                IpAddr::V4(_) => "172.31.0.1",
+                IpAddr::V6(ip) if ip.is_unicast_link_local() => "fe80::1",
+                IpAddr::V6(ip) if ip.segments()[0] == 0xfd00 => "fd00::1",
+                IpAddr::V6(_) => return None,
+            };
+            Some(from.parse().unwrap())
+        };
+        let current = current.map(|ip| ip.parse().unwrap());
+        choose(Ipv6Addr::UNSPECIFIED.into(), current, &others, route).to_string()
+    }
+
+    #[test]
+    fn the_network_of_seeds_and_peers_wins_over_the_default_route() {
+        assert_eq!(chosen(None, &[]), "172.31.0.1");
+        assert_eq!(chosen(None, &["10.9.0.2"]), "10.9.0.1");
+        assert_eq!(chosen(Some("172.31.0.1"), &["10.9.0.2"]), "10.9.0.1");
+        assert_eq!(chosen(Some("172.31.0.1"), &["127.0.1.1", "10.9.0.1"]), "10.9.0.1", "a shared list");
+        assert_eq!(chosen(Some("172.31.0.1"), &["fd00::2"]), "fd00::1");
+    }
+
+    #[test]
+    fn most_seeds_and_peers_decide_and_a_draw_moves_nobody() {
+        let (here, there) = ("10.9.0.2", "172.31.0.2");
+        for current in ["10.9.0.1", "172.31.0.1"] {
+            assert_eq!(chosen(Some(current), &[here, there]), current);
+            assert_eq!(chosen(Some(current), &[there, here, "10.9.0.3"]), "10.9.0.1");
+            assert_eq!(chosen(Some(current), &[]), current, "nobody to go by");
+        }
+    }
+
+    #[test]
+    fn a_floating_seed_address_is_not_advertised_once_there_are_peers() {
+        let route = |target: SocketAddr| {
+            let last = if target.ip().to_string() == "10.9.0.100" { 100 } else { 1 };
+            Some(IpAddr::from([10, 9, 0, last]))
+        };
+        let [seed, peer] = [[10, 9, 0, 100], [10, 9, 0, 2]].map(|ip| SocketAddr::from((ip, 7946)));
+        let advertised = |others: &[SocketAddr]| choose(Ipv4Addr::UNSPECIFIED.into(), None, others, route);
+        assert_eq!(advertised(&[seed]), seed.ip());
+        assert_eq!(advertised(&[seed, peer]), IpAddr::from([10, 9, 0, 1]));
+    }
+
+    #[test]
+    fn a_loopback_or_link_local_address_is_the_last_resort() {
+        assert_eq!(chosen(Some("10.9.0.1"), &["127.0.0.1", "fe80::2"]), "10.9.0.1");
+        assert_eq!(chosen(None, &["127.0.0.1", "fe80::2"]), "127.0.0.1");
+        assert_eq!(chosen(None, &["fe80::2"]), "172.31.0.1");
+        assert_eq!(choose(Ipv6Addr::UNSPECIFIED.into(), None, &[], |_| None).to_string(), "::1");
+    }
+}

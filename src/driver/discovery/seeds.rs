@@ -1,0 +1,428 @@
+//! Resolves and dials seeds from the configuration, a file or a `SeedSource`.
+//!
+//! Seeds are contacted for as long as the node runs, so that partitions merge, and are resolved again at each attempt.
+//! The core decides when (`proto::membership::links::seeds`), and `dialling` which addresses.
+
+mod dialling;
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Notify, mpsc},
+    task::{JoinSet, spawn_blocking},
+    time::{Instant, timeout},
+};
+
+use self::dialling::{DIALS, SeedDialler};
+use super::known_peers::ABSENT_MAX;
+use crate::{
+    Error, NodeId, SeedSource,
+    config::{SEEDS_FILE_LEN_MAX, Seed, read_bounded, seeds_in},
+    driver::running::{Running, incumbent},
+    proto::{Protocol, membership::links::seeds::Answer},
+    types::error::OneLine,
+    util::{
+        clock,
+        files::FileStamp,
+        log_backoff::Faults,
+        shown,
+        sync::{guarded, lock},
+    },
+    wire::{CloseCode, limits},
+};
+
+#[cfg(feature = "srv")]
+use super::srv::{ALL_HOSTS_MAX, HOSTS_MAX, Resolver};
+
+/// How often a silent seed gets the full handshake timeout, which suits slow paths and allows a diagnosis.
+const THOROUGH: Duration = Duration::from_secs(60);
+/// Time limit for resolving a name. The system's resolver waits 5 s for each dead server, in each search domain.
+const RESOLVE_MAX: Duration = Duration::from_secs(30);
+
+/// How often a seeds file is checked for changes.
+const FILE_POLL: Duration = Duration::from_secs(2);
+/// The most invalid lines of a seeds file that are logged.
+const FAULTS_LOGGED: usize = 10;
+
+/// Addresses in order of priority.
+type Found = Vec<BTreeSet<SocketAddr>>;
+
+/// How many of an SRV name's targets are resolved.
+#[derive(Clone, Copy)]
+enum LookupExtent {
+    /// A node that is not synced must try every target before it founds a cluster.
+    All,
+    /// A sample spares the name servers of a large fleet.
+    Sample,
+}
+
+#[derive(Clone)]
+pub(in crate::driver) enum SeedOrigin {
+    Seed(Seed),
+    File(PathBuf),
+    Source(Arc<dyn SeedSource>),
+    /// The previous run's peers, through which a cluster finds itself after a full restart.
+    Known(Vec<SocketAddr>),
+}
+
+pub(in crate::driver) enum SeedOutcome {
+    Joined(NodeId),
+    /// Every address belongs to a member already, or to this node.
+    Known,
+    /// Some addresses belong to members, and others do not. Has the failure of one that this attempt has dialled.
+    InPart(Option<Error>),
+    Failed(Error),
+}
+
+impl SeedOutcome {
+    /// The outcome for the core. A list of addresses is not identified with any one member.
+    fn answer(&self, of: &SeedOrigin) -> Answer {
+        match self {
+            Self::Joined(node) if matches!(of, SeedOrigin::Seed(_)) => Answer::Member(node.clone()),
+            Self::Joined(_) | Self::Known => Answer::NobodyElse,
+            Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => Answer::Refused,
+            // One address that refuses must not delay the retries of the others by its back-off.
+            Self::Failed(_) | Self::InPart(_) => Answer::Silence,
+        }
+    }
+
+    fn in_part(self) -> Self {
+        match self {
+            Self::Failed(error) => Self::InPart(Some(error)),
+            _ => Self::InPart(None),
+        }
+    }
+
+    /// Merges in a failure. Success takes precedence, then a duplicate node id.
+    fn or(self, error: Error) -> Self {
+        match self {
+            Self::Joined(_) => self,
+            Self::Failed(known) if incumbent(&known).is_some() => Self::Failed(known),
+            Self::Failed(_) | Self::Known | Self::InPart(_) => Self::Failed(error),
+        }
+    }
+}
+
+/// Registers a seed with the core until dropped.
+struct Registration {
+    run: Weak<Running>,
+    number: u64,
+    due: Arc<Notify>,
+}
+
+impl Registration {
+    fn take(run: &Arc<Running>) -> Self {
+        let due = Arc::new(Notify::new());
+        let number = {
+            let mut asked = lock(&run.asked);
+            asked.last += 1;
+            let number = asked.last;
+            asked.waiting.insert(number, Arc::clone(&due));
+            number
+        };
+        run.step(|protocol, now| protocol.add_seed(number, now));
+        Self { run: Arc::downgrade(run), number, due }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        if let Some(run) = self.run.upgrade() {
+            lock(&run.asked).waiting.remove(&self.number);
+            run.step(|protocol, _| protocol.drop_seed(self.number));
+        }
+    }
+}
+
+/// Dials a seed whenever the core asks for it. Sends the first outcome to `first`.
+pub(in crate::driver) async fn contact(
+    run: Weak<Running>,
+    seed: SeedOrigin,
+    first: mpsc::Sender<SeedOutcome>,
+) {
+    let mut failures = Faults::default();
+    let mut thorough: Option<Instant> = None;
+    let mut faulty_lines = Vec::new();
+    let begun = clock::monotonic();
+    let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else { return };
+    if let SeedOrigin::Seed(_) = seed
+        && let Some(run) = run.upgrade()
+    {
+        run.step(|protocol, _| protocol.search_seed(registration.number)); // its first lookup may take long
+    }
+    let mut dialler = SeedDialler::new(registration.number, &seed, first);
+    loop {
+        seed.wait_until_due(&registration.due).await;
+        if let SeedOrigin::File(path) = &seed {
+            log_faulty_lines(path, &mut faulty_lines).await;
+        }
+        let Some(alive) = run.upgrade() else { return };
+        let now = clock::monotonic();
+        let is_thorough = thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH);
+        if is_thorough {
+            thorough = Some(now);
+        }
+        let patience = if is_thorough { limits::HANDSHAKE } else { limits::ANSWER };
+        let outcome = try_seed(&alive, &seed, &mut dialler, patience).await;
+        // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may be cut off itself.
+        let is_overdue = matches!(seed, SeedOrigin::Known(_))
+            && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
+        let is_given_up =
+            is_overdue && alive.read(Protocol::peer_addresses).is_some_and(|live| !live.is_empty());
+        let answer = if is_overdue { Answer::NobodyElse } else { outcome.answer(&seed) };
+        alive.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
+        drop(alive);
+        if let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome {
+            let code = if let Error::Refused { code, .. } = error { Some(*code) } else { None };
+            let is_logged = (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
+            if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
+                let seed = seed.shown();
+                tracing::warn!(
+                    target: "phalanx::driver::seeds",
+                    seed,
+                    error = %OneLine(&error),
+                    times,
+                    advice = "check the address, the certificates, and that UDP is open both ways",
+                    "cannot join through a seed; retrying"
+                );
+            }
+        }
+        let is_over = matches!(outcome, SeedOutcome::Known) || is_given_up;
+        dialler.report(outcome);
+        if is_over && matches!(seed, SeedOrigin::Known(_)) {
+            return; // all are members, or gone for good
+        }
+    }
+}
+
+/// Warns of the invalid lines of a seeds file, unless they are unchanged.
+async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
+    let lines = read_seeds(path).await.unwrap_or_default(); // the attempt itself reports a missing file
+    let faults: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
+    if faults != *logged {
+        for fault in faults.iter().take(FAULTS_LOGGED) {
+            tracing::warn!(
+                target: "phalanx::driver::seeds",
+                file = %shown::path(path),
+                fault,
+                advice = "correct that line",
+                "skipping an invalid line of the seeds file"
+            );
+        }
+        *logged = faults;
+    }
+}
+
+async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
+    let path = path.to_path_buf();
+    let read = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX)).await;
+    read.unwrap_or_else(|_| Err(Error::NotRunning)).map(|bytes| seeds_in(&bytes))
+}
+
+/// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses to the background.
+pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
+    let (first, mut outcomes) = mpsc::channel(seeds.len().max(1));
+    for seed in seeds {
+        run.spawn(contact_once(Arc::clone(run), SeedOrigin::Seed(seed), first.clone()));
+    }
+    drop(first);
+    let mut answered = 0;
+    while let Some(outcome) = outcomes.recv().await {
+        answered += usize::from(matches!(outcome, SeedOutcome::Joined(_) | SeedOutcome::InPart(_)));
+    }
+    answered
+}
+
+async fn contact_once(run: Arc<Running>, seed: SeedOrigin, first: mpsc::Sender<SeedOutcome>) {
+    let registration = Registration::take(&run);
+    let mut dialler = SeedDialler::new(registration.number, &seed, first);
+    let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
+    if let SeedOutcome::Failed(error) = &outcome {
+        tracing::warn!(
+            target: "phalanx::driver::seeds",
+            seed = %seed.shown(),
+            error = %OneLine(&error),
+            advice = "check the address, the certificates, and that UDP is open both ways",
+            "joining through an address failed"
+        );
+    }
+    dialler.report(outcome);
+}
+
+async fn try_seed(
+    run: &Arc<Running>,
+    seed: &SeedOrigin,
+    dialler: &mut SeedDialler,
+    patience: Duration,
+) -> SeedOutcome {
+    let is_synced = run.read(Protocol::is_synced) == Some(true);
+    let extent = if is_synced { LookupExtent::Sample } else { LookupExtent::All };
+    let found = match seed.resolve(extent).await {
+        Ok(found) => found,
+        Err(error) => return SeedOutcome::Failed(error),
+    };
+    run.note_seeds_at(found.iter().flatten());
+    if matches!(seed, SeedOrigin::Seed(_)) && found.iter().all(BTreeSet::is_empty) {
+        return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
+    }
+    dialler.attempt(run, found, patience).await
+}
+
+#[cfg_attr(not(feature = "srv"), expect(unused_variables, reason = "only SRV names have targets"))]
+async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
+    #[cfg(test)]
+    if let Some(found) = crate::net::memory::current().and_then(|network| network.resolve(&shown(seed))) {
+        return Ok(found);
+    }
+    match seed {
+        Seed::Address(address) => Ok(vec![BTreeSet::from([canonical(*address)])]),
+        Seed::Host(host, port) => {
+            match timeout(RESOLVE_MAX, tokio::net::lookup_host((host.as_str(), *port))).await {
+                Ok(Ok(addresses)) => Ok(vec![addresses.map(canonical).collect()]),
+                Ok(Err(error)) => Err(unresolved(&shown(seed), &format!("it was not resolved: {error}"))),
+                Err(_) => Err(unresolved(&shown(seed), "it was not resolved within 30 s")),
+            }
+        }
+        #[cfg(feature = "srv")]
+        Seed::Service { name, server } => {
+            let resolver = match server {
+                Some(server) => Resolver::new(&[*server]),
+                None => Resolver::of_the_system().await,
+            };
+            let count = match extent {
+                LookupExtent::All => ALL_HOSTS_MAX,
+                LookupExtent::Sample => HOSTS_MAX,
+            };
+            let found = resolver.service(name, count).await;
+            let canonical = |some: BTreeSet<_>| some.into_iter().map(canonical).collect();
+            found
+                .map(|found| found.into_iter().map(canonical).collect())
+                .map_err(|error| unresolved(&shown(seed), &error.to_string()))
+        }
+    }
+}
+
+fn unresolved(seed: &str, reason: &str) -> Error {
+    Error::Unreachable { address: seed.into(), reason: reason.into() }
+}
+
+impl SeedOrigin {
+    async fn resolve(&self, extent: LookupExtent) -> Result<Found, Error> {
+        let parsed =
+            |text: &String| Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why));
+        let seeds: Vec<_> = match self {
+            Self::Seed(seed) => return resolve(seed, extent).await,
+            Self::Known(peers) => return Ok(vec![peers.iter().copied().collect()]),
+            Self::File(path) => {
+                let seed = |line: Result<_, String>| line.map_err(|fault| unresolved(&self.shown(), &fault));
+                read_seeds(path).await?.into_iter().map(seed).collect()
+            }
+            Self::Source(source) => {
+                let source = Arc::clone(source);
+                let asked = spawn_blocking(move || guarded("a source of seeds", || source.seeds())).await;
+                // Not treated as empty: the source may know of peers.
+                let texts = asked.ok().flatten().ok_or_else(|| unresolved(&self.shown(), "it panicked"))?;
+                texts.iter().map(parsed).collect()
+            }
+        };
+        let mut addresses = BTreeSet::new();
+        let mut fault = None;
+        let mut seeds = seeds.into_iter().peekable();
+        while seeds.peek().is_some() {
+            let mut names = JoinSet::new();
+            for seed in seeds.by_ref().take(DIALS) {
+                match seed {
+                    Ok(seed) => {
+                        names.spawn(async move { resolve(&seed, extent).await });
+                    }
+                    Err(error) => fault = Some(error),
+                }
+            }
+            while let Some(resolved) = names.join_next().await {
+                match resolved {
+                    Ok(Ok(found)) => addresses.extend(found.into_iter().flatten()),
+                    Ok(Err(error)) => fault = Some(error),
+                    Err(_) => {} // aborted: the node stops
+                }
+            }
+        }
+        match fault {
+            Some(fault) if addresses.is_empty() => Err(fault),
+            Some(error) => {
+                tracing::debug!(
+                    target: "phalanx::driver::seeds",
+                    seed = self.shown(),
+                    error = %OneLine(&error),
+                    "skipping an unusable seed"
+                );
+                Ok(vec![addresses])
+            }
+            None => Ok(vec![addresses]),
+        }
+    }
+
+    fn shown(&self) -> String {
+        match self {
+            Self::Seed(seed) => shown(seed),
+            Self::File(path) => shown::path(path),
+            Self::Source(_) => "the program's own source".into(),
+            Self::Known(_) => "peers of the last start".into(),
+        }
+    }
+
+    /// Waits until the seed is due, or its file changes.
+    async fn wait_until_due(&self, due: &Notify) {
+        let Self::File(path) = self else {
+            due.notified().await;
+            return;
+        };
+        let before = stamp(path.clone()).await;
+        while timeout(FILE_POLL, due.notified()).await.is_err() {
+            if stamp(path.clone()).await != before {
+                return;
+            }
+        }
+    }
+}
+
+async fn stamp(path: PathBuf) -> Option<FileStamp> {
+    spawn_blocking(move || FileStamp::of(&path)).await.ok()?
+}
+
+fn shown(seed: &Seed) -> String {
+    match seed {
+        Seed::Address(address) => address.to_string(),
+        Seed::Host(host, port) => format!("{host}:{port}"),
+        #[cfg(feature = "srv")]
+        Seed::Service { name, server: None } => format!("dns+srv://{name}"),
+        #[cfg(feature = "srv")]
+        Seed::Service { name, server: Some(server) } => format!("dns+srv://{server}/{name}"),
+    }
+}
+
+/// Normalises an address to the form in which the system reports a packet's source.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => address, // the scope id names the network
+        ip => SocketAddr::new(ip.to_canonical(), address.port()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_one_however_it_is_written() {
+        let canonical = |text: &str| canonical(text.parse().unwrap()).to_string();
+        assert_eq!(canonical("[::ffff:10.0.0.1]:7"), "10.0.0.1:7");
+        assert_eq!(canonical("[2001:db8::1%3]:7"), "[2001:db8::1]:7");
+        assert_eq!(canonical("[fe80::1%3]:7"), "[fe80::1%3]:7");
+    }
+}

@@ -1,0 +1,227 @@
+//! Dials the addresses of one seed that lead to no member. Any of them may be in another partition, so a success at one
+//! address does not spare the others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{sync::mpsc, task::JoinSet};
+
+use super::{Found, SeedOrigin, SeedOutcome, canonical};
+use crate::{
+    Error, NodeId, NodeStatus,
+    driver::{discovery::routes::is_local, running::Running},
+    net::reach,
+    proto::Protocol,
+    types::error::OneLine,
+    util::clock,
+    wire::limits,
+};
+
+/// How many addresses of one seed are dialled at a time.
+pub(super) const DIALS: usize = 16;
+/// The fewest addresses that an attempt tries again once the seed has led to a member. Each dial sends about 12 kB.
+const RETRIES_MIN: usize = 2;
+/// The most addresses that are remembered although the seed's latest answer lacks them. A name server may show a sample.
+const ABSENT_MAX: usize = 1_024;
+
+/// The dials of one seed, over all its attempts.
+pub(super) struct SeedDialler {
+    /// The seed's number in the core.
+    number: u64,
+    /// The seed stands for a member, which the core watches. So one of its addresses is dialled even if all are known.
+    needs_member: bool,
+    /// Receives the first success as soon as there is one, or else the outcome of the first attempt.
+    first: Option<mpsc::Sender<SeedOutcome>>,
+    /// The node that answered at each address, with its epoch. Behind NAT it advertises another address.
+    met: BTreeMap<SocketAddr, (NodeId, u64)>,
+    /// The addresses that have led back to this node in the present attempt.
+    own: BTreeSet<SocketAddr>,
+    /// The number of each address's latest dial.
+    tried: BTreeMap<SocketAddr, u64>,
+    last_dial: u64,
+}
+
+impl SeedDialler {
+    pub(super) fn new(number: u64, origin: &SeedOrigin, first: mpsc::Sender<SeedOutcome>) -> Self {
+        Self {
+            number,
+            needs_member: matches!(origin, SeedOrigin::Seed(_)),
+            first: Some(first),
+            met: BTreeMap::new(),
+            own: BTreeSet::new(),
+            tried: BTreeMap::new(),
+            last_dial: 0,
+        }
+    }
+
+    pub(super) fn report(&mut self, outcome: SeedOutcome) {
+        if let Some(first) = self.first.take() {
+            let _ = first.try_send(outcome); // the channel has one slot per seed
+        }
+    }
+
+    /// Dials every address that was never tried, or else some of those that have failed.
+    pub(super) async fn attempt(
+        &mut self,
+        run: &Arc<Running>,
+        found: Found,
+        patience: Duration,
+    ) -> SeedOutcome {
+        let addresses = usable(run, found);
+        self.forget_outdated(run, &addresses);
+        let strangers = self.strangers(run, &addresses);
+        let (mut failed, untried): (Vec<_>, Vec<_>) =
+            strangers.iter().partition(|at| self.tried.contains_key(at));
+        failed.sort_by_key(|address| self.tried.get(address));
+        let mut outcome = SeedOutcome::Known;
+        if !untried.is_empty() {
+            run.step(|protocol, _| protocol.search_seed(self.number));
+            outcome = self.search(run, untried).await;
+        } else if strangers.len() == addresses.len() {
+            failed.truncate(DIALS);
+            outcome = self.dial(run, &failed, patience, outcome).await;
+        } else if !failed.is_empty() {
+            // Stale addresses must not fill a thin link, and a patient dial repeats its packets seldom.
+            failed.truncate((failed.len() / DIALS).clamp(RETRIES_MIN, DIALS));
+            outcome = self.dial(run, &failed, limits::HANDSHAKE, outcome).await;
+        } else if self.needs_member && self.met.is_empty() {
+            let some = &addresses[..addresses.len().min(RETRIES_MIN)];
+            outcome = self.dial(run, some, patience, outcome).await;
+        }
+        let left = self.strangers(run, &addresses).len();
+        match self.met.values().next() {
+            _ if 0 < left && left + self.own.len() < addresses.len() => outcome.in_part(),
+            Some((node, _)) if self.needs_member => SeedOutcome::Joined(node.clone()),
+            _ => outcome,
+        }
+    }
+
+    /// Dials addresses a few at a time, except those that new peers announce meanwhile.
+    async fn search(&mut self, run: &Arc<Running>, mut addresses: Vec<SocketAddr>) -> SeedOutcome {
+        let mut outcome = SeedOutcome::Known;
+        let mut patience = limits::HANDSHAKE;
+        while !addresses.is_empty() {
+            let next_turn = clock::monotonic() + limits::ANSWER;
+            let rest = addresses.split_off(addresses.len().min(DIALS));
+            outcome = self.dial(run, &addresses, patience, outcome).await;
+            if !rest.is_empty() {
+                tokio::time::sleep_until(next_turn).await; // a push-pull brings the members in that time
+            }
+            addresses = self.strangers(run, &rest);
+            patience = limits::ANSWER; // 1,000 silent addresses then take a minute
+        }
+        outcome
+    }
+
+    /// Dials addresses at once, and merges the results into `outcome`.
+    async fn dial(
+        &mut self,
+        run: &Arc<Running>,
+        addresses: &[SocketAddr],
+        patience: Duration,
+        mut outcome: SeedOutcome,
+    ) -> SeedOutcome {
+        let mut dials = JoinSet::new();
+        for &address in addresses {
+            self.last_dial += 1;
+            self.tried.insert(address, self.last_dial);
+            let run = Arc::clone(run);
+            dials.spawn(async move { (address, run.dial_seed(address, patience).await) });
+        }
+        // A dial is aborted only when the node stops.
+        while let Some(Ok((address, dialled))) = dials.join_next().await {
+            outcome = self.note_dial(run, address, dialled, outcome);
+        }
+        outcome
+    }
+
+    fn note_dial(
+        &mut self,
+        run: &Running,
+        address: SocketAddr,
+        dialled: Result<Option<NodeId>, Error>,
+        outcome: SeedOutcome,
+    ) -> SeedOutcome {
+        match dialled {
+            Ok(Some(node)) => {
+                if let Some(epoch) = present_epoch(run, &node) {
+                    self.met.insert(address, (node.clone(), epoch));
+                }
+                self.report(SeedOutcome::Joined(node.clone()));
+                SeedOutcome::Joined(node)
+            }
+            Ok(None) => {
+                self.own.insert(address);
+                outcome
+            }
+            Err(error) => {
+                tracing::debug!(
+                    target: "phalanx::driver::seeds::dialling",
+                    %address,
+                    error = %OneLine(&error),
+                    "dialling an address of a seed failed"
+                );
+                outcome.or(error)
+            }
+        }
+    }
+
+    /// The addresses at which no member is known.
+    fn strangers(&self, run: &Running, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+        let members = run.read(Protocol::peer_addresses).unwrap_or_default();
+        let unmet = addresses.iter().filter(|at| !self.met.contains_key(at) && !self.own.contains(at));
+        unmet.filter(|address| !members.contains(address)).copied().collect()
+    }
+
+    fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
+        let listed: BTreeSet<_> = addresses.iter().collect();
+        self.own.clear();
+        self.met.retain(|at, (node, epoch)| listed.contains(at) && present_epoch(run, node) == Some(*epoch));
+        if self.tried.len() > listed.len() + ABSENT_MAX {
+            self.tried.retain(|address, _| listed.contains(address));
+        }
+    }
+}
+
+/// The addresses that may lead to other nodes: by priority, and within one at random, which spreads a fleet's dials.
+fn usable(run: &Running, found: Found) -> Vec<SocketAddr> {
+    let mut random = fastrand::Rng::with_seed(clock::entropy());
+    let mut addresses = Vec::new();
+    for priority in found {
+        let begin = addresses.len();
+        addresses.extend(priority);
+        random.shuffle(&mut addresses[begin..]);
+    }
+    // Skip addresses of a family that the socket cannot reach. If there are no others, their dials name that fault.
+    if addresses.iter().any(|address| has_way(run, *address)) {
+        addresses.retain(|address| has_way(run, *address));
+    }
+    addresses.retain(|address| !is_own(run, *address));
+    addresses
+}
+
+fn has_way(run: &Running, address: SocketAddr) -> bool {
+    reach::wrong_family(run.bound.ip(), address).is_none()
+}
+
+/// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours watch that one.
+fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
+    let (member, has_overlay) = run.read(|protocol| (protocol.node(node), protocol.has_overlay()))?;
+    let member = member.filter(|member| matches!(member.status, NodeStatus::Alive | NodeStatus::Suspect))?;
+    let is_present = run.remote_of(node).is_some() || has_overlay && member.status == NodeStatus::Alive;
+    is_present.then_some(member.epoch)
+}
+
+/// Whether dialling the address would reach this node.
+fn is_own(run: &Running, address: SocketAddr) -> bool {
+    let bound = canonical(run.bound);
+    if address == bound || address == canonical(run.advertised()) {
+        return true;
+    }
+    // Bound to every address of the host: it is ours if the host has it.
+    bound.ip().is_unspecified() && address.port() == bound.port() && is_local(address.ip())
+}

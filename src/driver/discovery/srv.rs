@@ -1,0 +1,267 @@
+//! Resolves seeds from DNS SRV records (RFC 2782). Answers need not be trusted, since every peer authenticates itself.
+//! Caches nothing, and a dropped lookup leaves no task behind.
+
+mod query;
+#[cfg(feature = "agent")]
+pub mod records;
+mod search;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{Error, ErrorKind, Result},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use simple_dns::{Packet, PacketFlag, RCODE, TYPE, rdata::RData};
+use tokio::{
+    sync::Semaphore,
+    task::{JoinSet, spawn_blocking},
+    time::{Instant, timeout_at},
+};
+
+use self::{
+    query::{DnsTransport, Query},
+    search::{AfterFault, SearchList, absent},
+};
+use crate::{config::read_bounded, util::clock};
+
+/// Time limit of a seed's query.
+const ASK_MAX: Duration = Duration::from_secs(2);
+/// The next server is asked after this long, and the earlier ones may still answer. Three fit [`ASK_MAX`].
+const NEXT_SERVER: Duration = Duration::from_millis(600);
+/// The most system name servers queried, as in resolver(5).
+const SERVERS_MAX: usize = 3;
+/// The targets that are resolved at a time, and in all by a sample.
+pub(super) const HOSTS_MAX: usize = 16;
+/// The most targets that a complete lookup resolves.
+pub(super) const ALL_HOSTS_MAX: usize = 256;
+/// So many targets are drawn without regard to priority and weight, so that every target is tried in time.
+const HOSTS_AT_RANDOM: usize = 4;
+/// How many addresses of one host are taken, of each family.
+const ADDRESSES_MAX: usize = 8;
+const FILE_LEN_MAX: u64 = 1 << 16;
+
+/// Name servers, in the order in which they are asked.
+#[derive(Clone)]
+pub(in crate::driver) struct Resolver {
+    servers: Arc<[SocketAddr]>,
+    /// The position of the server that has answered last. It is asked first, so that a silent one costs time only once.
+    first: Arc<AtomicUsize>,
+    /// Only the system's name servers have search domains. The hosts in service records are never completed.
+    search: Arc<SearchList>,
+    transport: DnsTransport,
+    /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an error.
+    deadline: Option<Instant>,
+}
+
+struct Target {
+    priority: u16,
+    weight: u16,
+    port: u16,
+    host: String,
+}
+
+impl Resolver {
+    pub(in crate::driver) fn new(servers: &[SocketAddr]) -> Self {
+        Self {
+            servers: servers.into(),
+            first: Arc::default(),
+            search: Arc::default(),
+            transport: DnsTransport::Datagram,
+            deadline: None,
+        }
+    }
+
+    /// The system's name servers and search domains, read again for each lookup because they change with the network.
+    pub(super) async fn of_the_system() -> Self {
+        let read = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX)).await;
+        let bytes = read.ok().and_then(std::result::Result::ok).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        Self { search: Arc::new(SearchList::parse(&text)), ..Self::new(&servers_in(&text)) }
+    }
+
+    /// The addresses of up to `count` targets of a service, those of the first priority first.
+    pub(super) async fn service(&self, service: &str, count: usize) -> Result<Vec<BTreeSet<SocketAddr>>> {
+        let mut targets =
+            self.search.find(service, AfterFault::NextDomain, |name| self.targets(name)).await?;
+        targets.retain(|target| !target.host.is_empty() && target.port > 0);
+        if targets.is_empty() {
+            return Err(Error::other("its record says that there is no such service"));
+        }
+        let mut hosts = JoinSet::new();
+        let turns = Arc::new(Semaphore::new(HOSTS_MAX));
+        for Target { priority, port, host, .. } in chosen(targets, count) {
+            let resolver = self.clone();
+            let turns = Arc::clone(&turns);
+            hosts.spawn(async move {
+                let _turn = turns.acquire().await;
+                (priority, port, resolver.addresses(&host).await)
+            });
+        }
+        let mut found = BTreeMap::<u16, BTreeSet<_>>::new();
+        let mut fault = None;
+        while let Some(looked_up) = hosts.join_next().await {
+            match looked_up {
+                Ok((priority, port, Ok(ips))) => {
+                    let addresses = ips.into_iter().map(|ip| SocketAddr::new(ip, port));
+                    found.entry(priority).or_default().extend(addresses);
+                }
+                Ok((_, _, Err(error))) => fault = Some(error),
+                Err(_) => {} // aborted: the node stops
+            }
+        }
+        match fault {
+            Some(fault) if found.is_empty() => Err(fault),
+            _ => Ok(found.into_values().collect()),
+        }
+    }
+
+    async fn targets(&self, name: String) -> Result<Vec<Target>> {
+        let targets = self.ask(&name, TYPE::SRV, target).await?;
+        if targets.is_empty() {
+            return Err(absent(format!("{name:?} has no service records")));
+        }
+        Ok(targets)
+    }
+
+    async fn addresses(&self, host: &str) -> Result<Vec<IpAddr>> {
+        let (v4, v6) = tokio::join!(self.ask(host, TYPE::A, ip), self.ask(host, TYPE::AAAA, ip));
+        let (v4, v6) = match (v4, v6) {
+            (Err(error), Err(_)) => return Err(error),
+            (v4, v6) => (v4.unwrap_or_default(), v6.unwrap_or_default()),
+        };
+        let ips: Vec<_> =
+            v4.into_iter().take(ADDRESSES_MAX).chain(v6.into_iter().take(ADDRESSES_MAX)).collect();
+        if ips.is_empty() {
+            return Err(Error::other(format!("its host {host:?} has no address")));
+        }
+        Ok(ips)
+    }
+
+    /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may intervene, and a lying
+    /// server could use the right name anyway.
+    async fn ask<T>(&self, name: &str, kind: TYPE, read: fn(&RData<'_>) -> Option<T>) -> Result<Vec<T>> {
+        self.ask_for(name, kind, |packet| packet.answers.iter().filter_map(|it| read(&it.rdata)).collect())
+            .await
+    }
+
+    /// Queries the servers in turn, and reads the first answer.
+    async fn ask_for<T>(&self, name: &str, kind: TYPE, read: impl Fn(&Packet<'_>) -> T) -> Result<T> {
+        let deadline = self.deadline.unwrap_or_else(|| clock::monotonic() + ASK_MAX);
+        let query = Arc::new(Query::new(name, kind));
+        let count = self.servers.len();
+        let mut unasked = (0..count).cycle().skip(self.first.load(Relaxed)).take(count);
+        let mut asking = JoinSet::new();
+        let mut faults = BTreeMap::new();
+        loop {
+            let mut until = deadline;
+            if let Some(at) = unasked.next() {
+                let query = Arc::clone(&query);
+                let server = self.servers[at];
+                let transport = self.transport;
+                asking.spawn(async move { (at, query.put_to(server, transport).await) });
+                faults.insert(at, format!("name server {server} does not answer"));
+                until = deadline.min(clock::monotonic() + NEXT_SERVER);
+            }
+            let (at, answer) = match timeout_at(until, asking.join_next()).await {
+                Ok(Some(Ok(answered))) => answered,
+                Err(_) if until < deadline => continue,
+                ended => {
+                    let kind = if ended.is_err() { ErrorKind::TimedOut } else { ErrorKind::Other };
+                    return Err(Error::new(kind, faults.into_values().collect::<Vec<_>>().join("; ")));
+                }
+            };
+            let server = self.servers[at];
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(error) => {
+                    faults.insert(at, format!("name server {server}: {error}"));
+                    continue;
+                }
+            };
+            let packet = query.read(&answer)?;
+            if let Some(fault) = self.fault_of(&packet) {
+                faults.insert(at, format!("name server {server} {fault}"));
+                continue;
+            }
+            self.first.store(at, Relaxed);
+            return match packet.rcode() {
+                RCODE::NameError => Err(absent(format!("{name:?} does not exist"))),
+                _ => Ok(read(&packet)),
+            };
+        }
+    }
+
+    /// The reason why a response settles nothing, so that another server must be asked.
+    fn fault_of(&self, packet: &Packet<'_>) -> Option<String> {
+        match packet.rcode() {
+            RCODE::NoError if self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION) => {
+                Some("has more records than fit one answer".into())
+            }
+            RCODE::NoError if is_referral(packet) => Some("does not resolve this name".into()),
+            RCODE::NoError | RCODE::NameError => None,
+            code => Some(format!("has no answer: {code:?}")),
+        }
+    }
+}
+
+/// Whether an empty response only points to other servers, and so does not say that there is no record (RFC 2308 §2.2).
+fn is_referral(packet: &Packet<'_>) -> bool {
+    let has = |kind| packet.name_servers.iter().any(|record| record.rdata.type_code() == kind);
+    let knows_name = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
+        || (packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has(TYPE::NS));
+    packet.answers.is_empty() && !has(TYPE::SOA) && !knows_name
+}
+
+fn target(data: &RData<'_>) -> Option<Target> {
+    let RData::SRV(record) = data else { return None };
+    let host = record.target.to_string().to_ascii_lowercase();
+    Some(Target { priority: record.priority, weight: record.weight, port: record.port, host })
+}
+
+fn ip(data: &RData<'_>) -> Option<IpAddr> {
+    match data {
+        RData::A(record) => Some(Ipv4Addr::from(record.address).into()),
+        RData::AAAA(record) => Some(Ipv6Addr::from(record.address).into()),
+        _ => None,
+    }
+}
+
+/// Selects targets by priority, and within a priority at random in proportion to weight.
+fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
+    let mut random = fastrand::Rng::with_seed(clock::entropy());
+    // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0 gets a small rate.
+    let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
+    let mut drawn: Vec<_> = targets.into_iter().map(|target| (draw(&target), target)).collect();
+    drawn.sort_by(|(a, one), (b, other)| one.priority.cmp(&other.priority).then(a.total_cmp(b)));
+    if drawn.len() > count {
+        random.shuffle(&mut drawn[count - HOSTS_AT_RANDOM..]);
+    }
+    drawn.into_iter().map(|(_, target)| target).take(count)
+}
+
+/// The name servers in a resolv.conf, or localhost if there are none.
+fn servers_in(text: &str) -> Vec<SocketAddr> {
+    let servers: Vec<_> = text.lines().filter_map(server_in).take(SERVERS_MAX).collect();
+    if servers.is_empty() { vec![(Ipv4Addr::LOCALHOST, 53).into()] } else { servers }
+}
+
+/// The name server that a line of a resolv.conf names, if any.
+fn server_in(line: &str) -> Option<SocketAddr> {
+    let mut words = line.split_whitespace();
+    if words.next()? != "nameserver" {
+        return None;
+    }
+    let host = words.next()?;
+    // Accepts numeric scope ids, but not interface names.
+    host.parse().map(|ip| SocketAddr::new(ip, 53)).or_else(|_| format!("[{host}]:53").parse()).ok()
+}
+
+#[cfg(all(test, feature = "authority"))]
+mod tests;

@@ -1,0 +1,123 @@
+//! The lookups of the agent's sources, against name servers as they are deployed.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use simple_dns::rdata::NS;
+
+use super::*;
+use crate::driver::discovery::srv::records::{DnsRecords, look_up};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn a<'a>(host: u8) -> RData<'a> {
+    RData::A(Ipv4Addr::new(10, 0, 0, host).into())
+}
+
+async fn count(records: DnsRecords, servers: &[SocketAddr]) -> usize {
+    look_up(SERVICE, records, servers, false, LIMIT).await.unwrap().found.len()
+}
+
+/// Starts a server without TCP, whose answers come after `delay`.
+async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) -> SocketAddr {
+    // The port is bound and does not listen, so that it refuses connections and no other test gets it.
+    let (socket, closed) = loop {
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        if let Ok(socket) = UdpSocket::bind(closed.local_addr().unwrap()).await {
+            break (socket, closed);
+        }
+    };
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(async move {
+        let _closed = closed;
+        let mut bytes = [0; 512];
+        loop {
+            let (length, from) = socket.recv_from(&mut bytes).await.unwrap();
+            tokio::time::sleep(delay).await;
+            socket.send_to(&answer(&Packet::parse(&bytes[..length]).unwrap()), from).await.unwrap();
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_name_with_both_families_lists_each_machine_once() {
+    let server = server(|question, _| {
+        let data = if kind(question) == TYPE::A { a(1) } else { RData::AAAA(Ipv6Addr::LOCALHOST.into()) };
+        vec![bytes(&reply(question, [data]))]
+    })
+    .await;
+    let answer = look_up(SERVICE, DnsRecords::Addresses, &[server], false, LIMIT).await.unwrap();
+    assert_eq!(answer.found.into_keys().collect::<BTreeSet<_>>(), addresses(1..=1, 0));
+}
+
+#[tokio::test]
+async fn a_server_that_shortens_its_datagrams_is_asked_over_tcp() {
+    let server = server(|question, by| {
+        let last = if by == By::Tcp { 8 } else { 3 };
+        vec![bytes(&reply(question, (1..=last).map(a)))]
+    })
+    .await;
+    assert_eq!(count(DnsRecords::Addresses, &[server]).await, 8);
+}
+
+#[tokio::test]
+async fn a_long_datagram_of_a_server_without_tcp_is_read_whole() {
+    let server = datagram_server(Duration::ZERO, |question| bytes(&reply(question, (1..=200).map(a)))).await;
+    assert_eq!(count(DnsRecords::A, &[server]).await, 200);
+    assert!(look_up(SERVICE, DnsRecords::A, &[server], true, LIMIT).await.is_err());
+}
+
+#[tokio::test]
+async fn an_answer_counts_until_the_limit_although_the_question_was_repeated() {
+    let server = datagram_server(ASK_MAX, |question| bytes(&reply(question, [a(1)]))).await;
+    assert_eq!(count(DnsRecords::A, &[server]).await, 1);
+}
+
+#[tokio::test]
+async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
+    let referring = server(|question, _| {
+        let mut reply = reply(question, []);
+        let root = RData::NS(NS(Name::new("a.root-servers.test").unwrap()));
+        reply.name_servers.push(ResourceRecord::new(Name::new("test").unwrap(), CLASS::IN, 5, root));
+        vec![bytes(&reply)]
+    });
+    let refusing = server(|question, _| {
+        let mut reply = Packet::new_reply(question.id());
+        *reply.rcode_mut() = RCODE::Refused;
+        vec![bytes(&reply)]
+    });
+    let good = server(|question, _| {
+        let mut reply = reply(question, [a(1)]);
+        reply.questions[0].qname = Name::new("_PHALANX._udp.Test").unwrap();
+        vec![bytes(&reply)]
+    });
+    let servers = [referring.await, refusing.await, good.await];
+    assert_eq!(count(DnsRecords::A, &servers).await, 1);
+    let fault = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LIMIT).await.unwrap_err().to_string();
+    assert!(fault.contains("does not resolve this name") && fault.contains("Refused"), "{fault}");
+}
+
+#[tokio::test]
+async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_looked_up() {
+    let questions = Arc::new(AtomicUsize::new(0));
+    let silent = server(|_, _| Vec::new());
+    let counts = Arc::clone(&questions);
+    let records: Vec<_> = (1..=600).map(|host| record(0, 1, 7, &format!("h{host}.test"))).collect();
+    let good = server(move |question, _| {
+        if kind(question) != TYPE::SRV {
+            counts.fetch_add(1, SeqCst);
+            return vec![honest(question, &[])];
+        }
+        let mut reply = reply(question, records.clone());
+        for host in 1..=599_u32 {
+            let name = Name::new(&format!("H{host}.test")).unwrap().into_owned();
+            let address = RData::A(Ipv4Addr::from(0x0a00_0000 + host).into());
+            reply.additional_records.push(ResourceRecord::new(name, CLASS::IN, 5, address));
+        }
+        vec![bytes(&reply)]
+    });
+    assert_eq!(count(DnsRecords::Srv, &[silent.await, good.await]).await, 600);
+    // A loaded machine may delay the one question until it is repeated.
+    assert!((1..10).contains(&questions.load(SeqCst)));
+}

@@ -1,0 +1,80 @@
+//! Passes the core's claims and records to a key in a device, and the signatures back.
+
+use std::{sync::mpsc, time::Duration};
+
+use bytes::Bytes;
+use tokio::{task::spawn_blocking, time::timeout};
+
+use crate::{
+    Error,
+    driver::{core_clock, running::Running},
+    identity::KeyUse,
+    proto::{Now, Protocol},
+};
+
+/// How long a start waits for the signature of the first claim.
+const FIRST_CLAIM_MAX: Duration = Duration::from_secs(5);
+
+/// The core's input for a signature.
+type Answer = fn(&mut Protocol, Option<Bytes>, Now);
+
+impl Running {
+    /// Submits the core's next claim and record, without waiting for the key.
+    pub(in crate::driver) fn feed_key(&self, protocol: &mut Protocol, now: Now) {
+        if let Some(message) = protocol.claim_to_sign()
+            && !self.submit(KeyUse::Claim, message, Protocol::claim_signed)
+        {
+            protocol.claim_signed(None, now);
+        }
+        if let Some(message) = protocol.record_to_sign(now)
+            && !self.submit(KeyUse::Record, message, Protocol::record_signed)
+        {
+            protocol.record_signed(None, now);
+        }
+    }
+
+    /// Returns whether `answer` will be called.
+    fn submit(&self, usage: KeyUse, message: Vec<u8>, answer: Answer) -> bool {
+        let run = self.this.clone();
+        let generation = self.crypto.generation();
+        let submitted = self.crypto.in_force.get().signer.submit(usage, message, move |signed| {
+            let Some(run) = run.upgrade() else { return };
+            let _clock = run.runtime.enter(); // a test may have paused it
+            run.step(|protocol, now| {
+                // After a reload the core has asked the new key instead.
+                if run.crypto.generation() == generation {
+                    answer(protocol, run.crypto.note(signed), now);
+                }
+            });
+            run.note_progress();
+        });
+        let Err(fault) = submitted else { return true };
+        self.crypto.note(Err(fault));
+        false
+    }
+
+    /// Waits for the first claim to be signed. No peer admits a node without one.
+    pub(in crate::driver) async fn first_claim(&self) -> Result<(), Error> {
+        let mut progress = self.waiting();
+        let is_pending = || self.read(Protocol::has_signed_claim) == Some(false);
+        let (_held, hold) = mpsc::sync_channel::<()>(0);
+        if is_pending() && core_clock::paused().is_some() {
+            // A blocking task keeps paused time from advancing while the key's thread works.
+            spawn_blocking(move || hold.recv_timeout(FIRST_CLAIM_MAX));
+        }
+        let answered = async {
+            while is_pending() && self.crypto.fault().is_none() && progress.changed().await.is_ok() {}
+        };
+        let _ = timeout(FIRST_CLAIM_MAX, answered).await; // checked next
+        if !is_pending() {
+            return Ok(());
+        }
+        let why = self.crypto.fault().unwrap_or_else(|| format!("no answer within {FIRST_CLAIM_MAX:?}"));
+        Err(Error::Identity {
+            what: "signing key".into(),
+            fault: format!("it did not sign this node's membership claim: {why}"),
+            remedy: "check the device and its session, then start again".into(),
+            source: None,
+        })
+    }
+}

@@ -1,0 +1,361 @@
+//! Gets a node's first certificate from an issuer, with a token.
+//!
+//! `renewal` gets the later ones, and `trial` asks for `doctor`. `issuing` is the other side, and `notice` tells the
+//! cluster what needs an operator there.
+
+mod issuing;
+pub(crate) mod notice;
+mod renewal;
+pub(crate) mod trial;
+
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    runtime,
+    sync::{Notify, oneshot},
+    task::spawn_blocking,
+    time::sleep,
+};
+
+use crate::{
+    Error, Identity, NodeStatus, Token,
+    config::Seed,
+    driver::{Driver, discovery::seeds::SeedOrigin, running::Running},
+    identity::{
+        FilePaths, Policy,
+        enrolment::{
+            contacts::Contacts,
+            decision::REVOKED,
+            issuer::TAG,
+            newcomer::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
+        },
+    },
+    net::{
+        close,
+        enrolment::client::{Miss, ask},
+    },
+    proto::Protocol,
+    types::error::OneLine,
+    util::{backoff, clock, shown::listed, sync::lock},
+    wire::enrolment::{EnrolAnswer, EnrolRequest},
+};
+
+/// No new attempt begins after this long. It allows two handshakes to time out, and an issuer to restart.
+const PATIENCE: Duration = Duration::from_secs(9);
+/// The mean pause after the first failed attempt. It doubles for each further one.
+const PAUSE: Duration = Duration::from_millis(500);
+/// The most issuers taken from members' tags, so that they leave room for the saved ones.
+const TAGGED_MAX: usize = 8;
+
+/// A handle's knowledge of its issuers and their answers.
+#[derive(Default)]
+pub(in crate::driver) struct EnrolmentState {
+    contacts: Mutex<Contacts>,
+    /// A renewed identity whose certificate is in use, but not in its file.
+    unsaved: Mutex<Option<Identity>>,
+    /// The reason why the last attempt to get or save a certificate failed.
+    fault: Mutex<Option<String>>,
+    /// The files have a new certificate that only a new handle can use, since it has another id or zone.
+    needs_restart: AtomicBool,
+    /// The issuers are to be asked whether the certificate is revoked.
+    is_doubted: AtomicBool,
+    news: Arc<Notify>,
+}
+
+impl EnrolmentState {
+    /// Makes the renewal task check the certificate now, and not at its next interval.
+    pub(in crate::driver) fn wake(&self) {
+        self.news.notify_one();
+    }
+
+    fn doubt(&self) {
+        if !self.is_doubted.swap(true, SeqCst) {
+            self.wake();
+        }
+    }
+}
+
+impl Running {
+    /// Asks the issuers if a close code says that the certificate was refused. A peer's claim alone proves no revocation.
+    pub(in crate::driver) fn note_refusal(&self, number: u64) {
+        if close::is_of_certificate(number)
+            && let Some(driver) = self.driver()
+        {
+            driver.enrolment.doubt();
+        }
+    }
+}
+
+impl Token {
+    /// Gets a certificate from an issuer, and writes `ca.pem`, `cert.pem`, `key.pem`, `crl.pem` and `cert.contacts` into
+    /// `dir`. A node that runs with these files renews the certificate by itself.
+    ///
+    /// The key is made here and never leaves. It is safe to call this again after any failure or crash, and after success.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] with the cause: the token is expired, used, revoked or of another cluster, or no issuer answers
+    /// within ten seconds. [`Error::File`] if `dir` cannot be written. Only a lost answer leaves a file behind: the key
+    /// that the next call asks for again.
+    ///
+    /// # Examples
+    /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
+    pub async fn enrol(&self, dir: impl AsRef<Path>) -> Result<Identity, Error> {
+        let [ca, cert, key, crl] =
+            ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.as_ref().join(name));
+        let token = self.clone();
+        let files = FilePaths { ca, cert, key, crl: Some(crl) };
+        apart(move || async move {
+            if let Some(identity) = enrolled_by(&token, &files, clock::wall_now()) {
+                return Ok(identity);
+            }
+            let newcomer = Newcomer::new(token, files, clock::wall_now())?;
+            enrol(&newcomer, newcomer.issuers(), Policy::default()).await
+        })
+        .await
+    }
+}
+
+/// The settings that a host takes from its issuer, as lines for its table `[cluster]`. `cert` is its certificate's file.
+#[cfg(feature = "cli")]
+#[must_use]
+pub fn settings_of_issuer(cert: &Path) -> String {
+    let Some(roles) = Contacts::beside(cert).roles else { return String::new() };
+    let mut lines = vec![format!("roles = \"{}\"\n", roles.mode)];
+    if !roles.guard_types.is_empty() {
+        lines.push(format!("guard-types = {}\n", toml::Value::from(Vec::from_iter(roles.guard_types))));
+    }
+    lines.concat()
+}
+
+async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Result<Identity, Error> {
+    let applicant = Arc::new(newcomer.applicant());
+    let request = EnrolRequest { csr: newcomer.request()?, is_trial: false };
+    let complete = |EnrolAnswer { chain, roots, lists, seeds, roles, .. }: &EnrolAnswer| {
+        let answer = Enrolment { chain, roots, lists, seeds, roles: roles.as_ref() };
+        newcomer.complete(&answer, policy, clock::wall_now())
+    };
+    let made = newcomer.store_key()?;
+    let begun = clock::monotonic();
+    let mut may_be_recorded = false;
+    let mut pause = PAUSE;
+    loop {
+        let misses = match ask(&applicant, issuers, &request, complete).await {
+            Ok(identity) => return Ok(identity),
+            Err(misses) => misses,
+        };
+        may_be_recorded |= misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
+        let is_temporary =
+            misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
+        let is_final = misses
+            .iter()
+            .any(|(_, miss)| matches!(miss, Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)));
+        if is_final || !is_temporary || begun.elapsed() + pause > PATIENCE {
+            if !may_be_recorded {
+                made.undo();
+            }
+            return Err(failure(format!("token for {}", newcomer.token().info().name), misses, NEW_TOKEN));
+        }
+        sleep(jittered(pause)).await;
+        pause = backoff::doubled(pause, PATIENCE);
+    }
+}
+
+impl Driver {
+    /// Before a start: enrols if the node has no certificate, and replaces one that is of no use.
+    pub(in crate::driver) async fn get_certificate(self: &Arc<Self>) -> Result<(), Error> {
+        let setup = self.setup();
+        let policy = lock(&self.settings).policy;
+        if self.identity().is_none()
+            && let Some(pending) = &setup.checked.enrolment
+        {
+            let newcomer = Arc::clone(&pending.newcomer);
+            let identity =
+                apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await }).await?;
+            tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
+            let mut settings = lock(&self.settings);
+            settings.given = Some(identity.clone());
+            settings.set_identity(identity);
+        }
+        let Some(identity) = self.identity() else { return Ok(()) };
+        if let Some(cert) = setup.config.tls.cert.clone() {
+            let saved = spawn_blocking(move || Contacts::beside(&cert)).await.unwrap_or_default();
+            saved.check_roles(setup.config.roles)?;
+            *lock(&self.enrolment.contacts) = saved;
+        }
+        if !self.can_replace(&identity) {
+            return Ok(());
+        }
+        if identity.is_revoked(clock::wall_now()) {
+            lock(&self.settings).note_revoked(&identity);
+        }
+        if self.why_useless(&identity).is_some() {
+            self.replace_certificate().await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the tasks of an enrolled node.
+    pub(in crate::driver) fn watch_enrolment(self: &Arc<Self>, run: &Arc<Running>, is_first_run: bool) {
+        let identity = self.identity();
+        if identity.as_ref().is_some_and(|identity| self.can_replace(identity)) {
+            self.enrolment.doubt(); // it may have been revoked while it was off, or come from a revoked issuer
+        }
+        run.spawn(renewal::keep_certified(Arc::downgrade(self), Arc::clone(&self.enrolment.news)));
+        if is_first_run && identity.is_some_and(|identity| identity.is_enrolled()) {
+            run.spawn(warn_of_new_zone(Arc::downgrade(run)));
+        }
+    }
+
+    /// Whether the node gets its next certificate by itself.
+    fn can_replace(&self, identity: &Identity) -> bool {
+        identity.is_enrolled() || self.setup().config.has_token()
+    }
+
+    /// The reason why the node cannot get or save its next certificate.
+    #[cfg(feature = "control")]
+    pub(crate) fn renewal_fault(&self) -> Option<String> {
+        lock(&self.enrolment.fault).clone()
+    }
+
+    /// Whether the node has enrolled again under another id or zone, which needs a new handle.
+    pub(crate) fn needs_restart(&self) -> bool {
+        self.enrolment.needs_restart.load(SeqCst)
+    }
+
+    /// The members that the node's issuer has named, if the configuration has no seeds.
+    pub(in crate::driver) fn seeds_of_issuer(&self) -> Vec<SeedOrigin> {
+        let config = &self.setup().config;
+        if !config.seeds.is_empty() || config.seeds_file.is_some() {
+            return Vec::new();
+        }
+        let seeds = lock(&self.enrolment.contacts).seeds.clone();
+        seeds.into_iter().map(|seed| SeedOrigin::Seed(Seed::Address(seed))).collect()
+    }
+
+    /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns them. Blocks on the disk.
+    fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
+        let mut members: Vec<_> = self.read(Protocol::nodes).unwrap_or_default().into_values().collect();
+        // To a node that is shut out, all members look dead.
+        members.retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
+        members.sort_by_key(|member| member.status != NodeStatus::Alive);
+        let tagged = members.into_iter().filter_map(|mut member| member.tags.remove(TAG)).take(TAGGED_MAX);
+        let own = self.identity().and_then(|identity| identity.issuer()).map(|issuer| issuer.address);
+        let old = lock(&self.enrolment.contacts).clone();
+        let issuers = own.into_iter().chain(tagged).chain(old.issuers.clone());
+        let seeds = if seeds.is_empty() { old.seeds.as_slice() } else { seeds };
+        let new = Contacts::new(issuers, seeds.iter().copied());
+        if new != old {
+            lock(&self.enrolment.contacts).clone_from(&new);
+            if let Some(cert) = &self.setup().config.tls.cert
+                && let Err(error) = new.write_beside(cert)
+            {
+                tracing::debug!(
+                    target: "phalanx::driver::enrolment",
+                    error = %OneLine(&error),
+                    "the addresses of issuers cannot be saved"
+                );
+            }
+        }
+        new
+    }
+}
+
+/// Warns if no other member has the zone that the node's token pins. It is then a new zone, or a mistyped one.
+async fn warn_of_new_zone(run: Weak<Running>) {
+    let Some(mut synced) = run.upgrade().map(|run| run.synced()) else { return };
+    if synced.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    let Some(driver) = run.upgrade().and_then(|run| run.driver()) else { return };
+    let Some(zone) = driver.identity().and_then(|identity| identity.zone().map(str::to_owned)) else {
+        return;
+    };
+    let mut members = driver.read(Protocol::nodes).unwrap_or_default();
+    members.remove(&driver.node_id);
+    let zones: BTreeSet<_> = members.into_values().filter_map(|member| member.zone).collect();
+    if !zones.is_empty() && !zones.contains(&zone) {
+        let others = listed(&zones);
+        tracing::warn!(
+            target: "phalanx::driver::enrolment",
+            zone,
+            others,
+            advice = "unless the zone is new, revoke the node, and give it a token with the right zone",
+            "no other member has the zone of this node's token"
+        );
+    }
+}
+
+/// Between half and one and a half times a pause, so that nodes that failed together do not return together.
+fn jittered(pause: Duration) -> Duration {
+    pause / 2 + pause.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())
+}
+
+/// The error for a round in which no issuer gave a certificate. The most telling reason comes first.
+fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
+    misses.sort_by_key(|(_, miss)| match miss {
+        Miss::Unusable(_) => 0,
+        Miss::Refused(_) | Miss::Revoked(_) => 1,
+        Miss::Lost(_) => 2,
+        Miss::Stranger(_) => 3,
+        Miss::Unavailable(_) => 4,
+    });
+    let mut reasons = Vec::new();
+    let mut remedy = None;
+    for (address, miss) in misses {
+        let (reason, then) = match miss {
+            Miss::Unusable(error) => return error,
+            Miss::Refused(reason) => (format!("{reason} (says the issuer at {address})"), remedy_if_refused),
+            Miss::Revoked(_) => (format!("{REVOKED} (says the issuer at {address})"), remedy_if_refused),
+            Miss::Lost(reason) => (
+                format!("the issuer at {address} gave no certificate: {reason}"),
+                "try again; the key is kept for that",
+            ),
+            Miss::Stranger(reason) => (
+                format!("{address} is not its issuer: {reason}"),
+                "check the address and the clock, or use a token of that cluster",
+            ),
+            Miss::Unavailable(reason) => (
+                format!("the issuer at {address} cannot be reached: {reason}"),
+                "check that it runs, and the firewall (UDP)",
+            ),
+        };
+        reasons.push(reason);
+        remedy.get_or_insert(then);
+    }
+    Error::Identity {
+        what,
+        fault: reasons.join("; "),
+        remedy: remedy.unwrap_or(remedy_if_refused).into(),
+        source: None,
+    }
+}
+
+/// Runs work on a runtime of its own, on the blocking pool: it waits for the disk, and perhaps for a key in a device.
+/// Dropping the future ends the work at its next `await`.
+async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
+    work: impl FnOnce() -> F + Send + 'static,
+) -> Result<T, Error> {
+    let caller = runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
+    let (_waiting, abandoned) = oneshot::channel::<()>();
+    let worked = caller.spawn_blocking(move || {
+        let own = runtime::Builder::new_current_thread().enable_all().build();
+        let own = own.map_err(|source| Error::System { action: "reach an issuer", source })?;
+        let result = own.block_on(async {
+            tokio::select! {
+                result = work() => result,
+                _ = abandoned => Err(Error::NotRunning),
+            }
+        });
+        own.shutdown_background(); // a name server may never answer
+        result
+    });
+    worked.await.map_err(|_| Error::NotRunning)?
+}

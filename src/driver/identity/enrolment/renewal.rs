@@ -1,0 +1,322 @@
+//! Keeps a running node certified: renews in time, and enrols again with its token once the certificate is of no use.
+//!
+//! A revoked node hears no list, since its peers refuse it. So it asks the issuers at each start, and after a refusal.
+
+use std::{
+    cmp::Reverse,
+    sync::{Arc, Weak, atomic::Ordering::SeqCst},
+    time::{Duration, SystemTime},
+};
+
+use tokio::{
+    sync::Notify,
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{PAUSE, apart, enrol, failure, jittered};
+use crate::{
+    Error, EventData, EventKind, Identity,
+    config::Seed,
+    driver::{Driver, discovery::seeds},
+    identity::{
+        enrolment::{
+            contacts::Contacts,
+            newcomer::{Newcomer, OldCertificate},
+            renewal::issuers_end,
+        },
+        file::fault,
+    },
+    net::enrolment::client::{Miss, Round, ask_all},
+    types::error::OneLine,
+    util::{backoff, clock, log_backoff::Repeats, sync::lock},
+    wire::enrolment::{EnrolAnswer, EnrolRequest},
+};
+
+/// The longest pause between attempts to renew. Shorter certificates get at least six attempts in their last third.
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// The longest pause of a node that is shut out, where somebody may wait for a new token to work.
+const SHUT_OUT_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The longest time between checks: the wall clock may jump, and a reload changes the certificate.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between two trials, which any member can provoke.
+const TRIAL_GAP: Duration = Duration::from_secs(5);
+/// The longest wait for further issuers, once one has answered.
+const STRAGGLERS: Duration = Duration::from_secs(2);
+
+/// The times of a run's attempts.
+struct Schedule {
+    /// Picks the time of the next renewal.
+    chance: u16,
+    /// When the certificate came, if that was in this run.
+    received: Option<SystemTime>,
+    /// The pause after the next failure.
+    pause: Duration,
+    next_trial: Instant,
+    failures: Repeats,
+}
+
+pub(super) async fn keep_certified(driver: Weak<Driver>, news: Arc<Notify>) {
+    let mut schedule = Schedule::new(None);
+    loop {
+        let Some(driver) = driver.upgrade().filter(|driver| !driver.needs_restart()) else { return };
+        let wait = schedule.step(&driver).await;
+        drop(driver); // do not keep it alive while waiting
+        // News cuts a wait short, but never makes a busy loop.
+        let least = wait.min(PAUSE / 5);
+        sleep(least).await;
+        let _ = timeout(wait.saturating_sub(least), news.notified()).await;
+    }
+}
+
+impl Schedule {
+    fn new(received: Option<SystemTime>) -> Self {
+        #[expect(clippy::cast_possible_truncation, reason = "any bits will do")]
+        let chance = clock::entropy() as u16;
+        Self { chance, received, pause: PAUSE, next_trial: clock::monotonic(), failures: Repeats::default() }
+    }
+
+    /// Renews, asks or saves if that is due, and returns the time until the next step.
+    async fn step(&mut self, driver: &Arc<Driver>) -> Duration {
+        let Some(identity) = driver.identity() else { return CHECK_INTERVAL };
+        let can_replace = driver.can_replace(&identity);
+        if !can_replace && lock(&driver.settings).renewals.issuer_end.is_none() {
+            return CHECK_INTERVAL;
+        }
+        let renewal = identity.is_enrolled().then(|| identity.renewal_time(self.received, self.chance));
+        let left = renewal.map(|at| at.duration_since(clock::wall_now()).unwrap_or_default());
+        if can_replace && (left == Some(Duration::ZERO) || driver.why_useless(&identity).is_some()) {
+            return self.replace(driver, &identity).await;
+        }
+        // A claim without proof may be a thief's, so the node asks until it is proved or withdrawn.
+        let is_called_revoked =
+            lock(&driver.settings).renewals.called_revoked.as_deref() == Some(identity.serial());
+        if is_called_revoked || driver.enrolment.is_doubted.load(SeqCst) && !driver.is_revoked() {
+            let now = clock::monotonic();
+            if now < self.next_trial {
+                return (self.next_trial - now).min(left.unwrap_or(TRIAL_GAP));
+            }
+            self.next_trial = now + TRIAL_GAP;
+            driver.try_certificate(identity).await;
+            return Duration::ZERO;
+        }
+        let saving = Arc::clone(driver);
+        if let Ok(Err(error)) = spawn_blocking(move || saving.save_certificate_and_contacts()).await {
+            if let Some(times) = self.note_failure(driver, &error) {
+                tracing::warn!(
+                    target: "phalanx::driver::enrolment::renewal",
+                    times,
+                    error = %OneLine(&error),
+                    advice = "let the node's user write to the folder of tls.cert; until then, a restart returns to the \
+                              old certificate",
+                    "the renewed certificate cannot be saved"
+                );
+            }
+            return self.back_off(CHECK_INTERVAL).min(left.unwrap_or(CHECK_INTERVAL));
+        }
+        *lock(&driver.enrolment.fault) = None;
+        self.pause = PAUSE;
+        let wait = left.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL).min(identity.lifetime() / 4);
+        wait.max(Duration::from_millis(10))
+    }
+
+    async fn replace(&mut self, driver: &Arc<Driver>, identity: &Identity) -> Duration {
+        let Err(error) = driver.replace_certificate().await else {
+            let fresh = Self::new(Some(clock::wall_now()));
+            *self = Self { next_trial: self.next_trial, ..fresh };
+            return PAUSE;
+        };
+        if let Some(times) = self.note_failure(driver, &error) {
+            tracing::warn!(
+                target: "phalanx::driver::enrolment::renewal",
+                times,
+                error = %OneLine(&error),
+                advice = "start an issuer, or open its UDP port; a node that it refuses needs a new token",
+                "no issuer has renewed the certificate"
+            );
+        }
+        let longest = if driver.why_useless(identity).is_some() { SHUT_OUT_PAUSE_MAX } else { PAUSE_MAX };
+        self.back_off((identity.lifetime() / 20).clamp(PAUSE, longest))
+    }
+
+    /// Counts a failure. If a report is due, publishes it, and returns the number of failures since the last one.
+    fn note_failure(&mut self, driver: &Driver, error: &Error) -> Option<u64> {
+        lock(&driver.settings).renewals.failed += 1;
+        *lock(&driver.enrolment.fault) = Some(error.to_string());
+        let times = self.failures.note(clock::monotonic())?;
+        driver.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
+        Some(times)
+    }
+
+    fn back_off(&mut self, longest: Duration) -> Duration {
+        let pause = self.pause.min(longest);
+        // Not limited to `longest`, which may be greater at the next failure.
+        self.pause = backoff::doubled(pause, PAUSE_MAX);
+        jittered(pause)
+    }
+}
+
+impl Driver {
+    pub(super) fn why_useless(&self, identity: &Identity) -> Option<OldCertificate> {
+        if self.is_revoked() {
+            return Some(OldCertificate::Revoked);
+        }
+        // With less left, it would expire during a start.
+        let has_expired = identity.not_after() < clock::wall_now() + Duration::from_secs(1);
+        has_expired.then_some(OldCertificate::Expired)
+    }
+
+    /// Asks the issuers whether the certificate is revoked.
+    async fn try_certificate(self: &Arc<Self>, identity: Identity) {
+        self.enrolment.is_doubted.store(false, SeqCst);
+        let driver = Arc::clone(self);
+        let asking =
+            apart(move || async move { Ok(driver.ask_issuers(&identity, &EnrolRequest::trial()).await) });
+        let _ = asking.await; // the next refusal asks again
+    }
+
+    /// Asks all known issuers, and takes note of a revocation. Blocks on the disk.
+    async fn ask_issuers(&self, identity: &Identity, request: &EnrolRequest) -> Round {
+        let issuers = self.learn_contacts(&[]).issuers;
+        let patience = STRAGGLERS.min(identity.lifetime() / 20);
+        let round = ask_all(&Arc::new(identity.applicant()), &issuers, request, patience).await;
+        let mut settings = lock(&self.settings);
+        if round.proof.is_some() {
+            settings.note_revoked(identity);
+            settings.renewals.called_revoked = None;
+        } else {
+            settings.renewals.called_revoked = round.says_revoked().then(|| identity.serial().into());
+        }
+        round
+    }
+
+    /// Renews the certificate. If that fails and the old one is of no use, enrols again.
+    pub(super) async fn replace_certificate(self: &Arc<Self>) -> Result<(), Error> {
+        let Some(identity) = self.identity() else { return Ok(()) };
+        let driver = Arc::clone(self);
+        apart(move || async move {
+            let mut round = driver.ask_issuers(&identity, &EnrolRequest::default()).await;
+            if !round.says_revoked() && driver.take_best_renewal(&mut round) {
+                return Ok(());
+            }
+            let remedy = driver.setup().config.new_token_remedy();
+            let what = format!("certificate of {}", driver.node_id);
+            let old = match driver.why_useless(&identity) {
+                Some(old) if driver.setup().config.has_token() => old,
+                _ => return Err(failure(what, round.misses, &remedy)),
+            };
+            let enrolled = driver.enrol_again(old, &round).await.map_err(|error| {
+                let state = if old == OldCertificate::Revoked { "it was revoked" } else { "it has expired" };
+                let cause = match error {
+                    Error::Identity { what, fault, .. } => format!("{what}: {fault}"),
+                    other => other.to_string(),
+                };
+                fault(what, format!("{state}, and the node cannot enrol again ({cause})"), remedy)
+            })?;
+            driver.take_enrolment(enrolled)
+        })
+        .await
+    }
+
+    /// Takes the certificate of the issuer that lasts longest. Returns `false` if no answer can be used.
+    fn take_best_renewal(&self, round: &mut Round) -> bool {
+        round.granted.sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
+        for (address, answer) in &round.granted {
+            match self.take_renewal(answer) {
+                Ok(()) => return true,
+                Err(error) => round.misses.push((address.clone(), Miss::Unusable(error))),
+            }
+        }
+        false
+    }
+
+    /// Puts a renewed certificate in use, and tries to save it. Blocks on the disk.
+    fn take_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
+        let given = lock(&self.settings).given.clone().ok_or(Error::NotRunning)?;
+        let policy = lock(&self.settings).policy;
+        let mut renewed = given.with_chain(&answer.chain)?;
+        if policy.crl_required {
+            // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
+            let in_force = self.identity().map(|identity| identity.list_ders()).unwrap_or_default();
+            renewed = renewed.with_issuers_list(&[answer.lists.clone(), in_force].concat())?;
+        }
+        // With the lists in the files alone, as the next start will have them.
+        renewed.check_usable(policy, clock::wall_now())?;
+        self.apply_identity(renewed.clone())?;
+        *lock(&self.enrolment.unsaved) = Some(renewed);
+        self.learn_contacts(&answer.seeds);
+        let _ = self.save_certificate_and_contacts(); // the next step tries again, and reports a failure
+        Ok(())
+    }
+
+    /// Blocks on the disk.
+    fn save_certificate_and_contacts(&self) -> Result<(), Error> {
+        self.learn_contacts(&[]);
+        let unsaved = lock(&self.enrolment.unsaved).clone();
+        let in_use = self.identity();
+        let tls = &self.setup().config.tls;
+        if let Some(renewed) = unsaved
+            && in_use.is_some_and(|in_use| in_use.serial() == renewed.serial())
+            && let Some(cert) = &tls.cert
+        {
+            // The list comes first: with `crl-required`, a certificate without it would fail the next start.
+            if let Some(crl) = &tls.crl
+                && tls.crl_required
+            {
+                renewed.write_issuers_list(crl)?;
+            }
+            renewed.write_chain(cert, [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref))?;
+        }
+        *lock(&self.enrolment.unsaved) = None;
+        Ok(())
+    }
+
+    /// Writes new files with the node's token. `round` has the issuers' answers to its old certificate.
+    async fn enrol_again(&self, old: OldCertificate, round: &Round) -> Result<Identity, Error> {
+        let config = &self.setup().config;
+        let files = if config.identity.is_none() { config.tls.files() } else { None };
+        let files = files.ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
+        let newcomer = Newcomer::replacing(old, config.read_token()?, files, clock::wall_now())?;
+        if let Some(proof) = &round.proof {
+            newcomer.check_readmitted(proof)?; // before a use of the token is spent
+        }
+        let mut issuers = newcomer.issuers().to_vec();
+        if newcomer.token().info().is_group {
+            issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
+            issuers = Contacts::new(issuers, []).issuers;
+            // An issuer that accepts a revoked certificate lacks the list, perhaps because it is revoked itself.
+            let is_stale = |issuer: &String| round.granted.iter().any(|(address, _)| address == issuer);
+            if !issuers.iter().all(is_stale) {
+                issuers.retain(|issuer| !is_stale(issuer));
+            }
+        }
+        let policy = lock(&self.settings).policy;
+        enrol(&newcomer, &issuers, policy).await
+    }
+
+    /// Puts the files of a new enrolment in use, and joins through the members that its issuer has named.
+    fn take_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
+        tracing::info!(
+            target: "phalanx::driver::enrolment::renewal",
+            identity = %enrolled,
+            "the node has enrolled"
+        );
+        let config = &self.setup().config;
+        let is_same_zone = enrolled.zone().is_none() || enrolled.zone() == config.zone.as_deref();
+        if enrolled.node_id().as_ref() != Some(&self.node_id) || !is_same_zone {
+            self.enrolment.needs_restart.store(true, SeqCst);
+            let text = format!("it was of no use, and the node has enrolled again as {enrolled}");
+            return Err(fault(format!("certificate of {}", self.node_id), text, "restart the program"));
+        }
+        self.apply_identity(enrolled)?;
+        let named = config.tls.cert.as_deref().map(Contacts::beside).unwrap_or_default().seeds;
+        let seeds = self.learn_contacts(&named).seeds.into_iter().map(Seed::Address).collect();
+        if let Some(run) = self.run() {
+            let joining = Arc::clone(&run);
+            run.spawn(async move {
+                seeds::join(&joining, seeds).await;
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,126 @@
+//! Polls the identity's files, reloads them when they change, and reports each fault once.
+//!
+//! File notifications miss changes on network file systems and where a symlinked directory is swapped (Kubernetes,
+//! Vault), so polling would be needed anyway. It reads a few kilobytes per interval.
+
+use std::{sync::Weak, time::Duration};
+
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::{
+    Error, Identity,
+    driver::Driver,
+    identity::{FilePaths, Files, NameRule},
+    util::{clock, sync::lock},
+};
+
+/// How long the files must be unchanged before they are loaded, so that their writer has finished.
+const DEBOUNCE: Duration = Duration::from_millis(250);
+/// The most reads per poll while the files keep changing.
+const READINGS_MAX: usize = 20;
+
+/// The results of earlier polls.
+#[derive(Clone, Debug)]
+pub(in crate::driver) struct PolledFiles {
+    /// The fingerprint's key; secret, so that collisions cannot be constructed.
+    secret: (u64, u64),
+    /// The fingerprint of the contents in use.
+    settled: Option<u128>,
+    /// The fault that was last reported.
+    rejected: Option<Rejected>,
+    pub(super) looks: u64,
+}
+
+impl PolledFiles {
+    pub(in crate::driver) fn new() -> Self {
+        Self { secret: (clock::entropy(), clock::entropy()), settled: None, rejected: None, looks: 0 }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Rejected {
+    Contents(u128),
+    Unreadable(String),
+}
+
+/// The files' fingerprint and, if they are new and stable, the identity loaded from them.
+type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
+
+pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
+    loop {
+        let Some(alive) = driver.upgrade() else { return };
+        let rule = alive.setup().config.name_rule();
+        let known = lock(&alive.settings).watched.clone();
+        drop(alive); // do not keep it alive while reading
+        let Some(reading) = steady(&paths, rule, &known).await else { return };
+        let Some(driver) = driver.upgrade() else { return };
+        driver.apply_files(reading);
+        drop(driver); // do not keep it alive while waiting
+        sleep(interval).await;
+    }
+}
+
+/// Reads until two readings in a row are the same. `None` once the runtime ends.
+async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) -> Option<Reading> {
+    let secret = known.secret;
+    let settled = known.settled;
+    let mut last = None;
+    for _ in 0..READINGS_MAX {
+        let paths = paths.clone();
+        let rule = rule.clone();
+        let before = last.clone();
+        let reading = spawn_blocking(move || {
+            let files = Files::read(&paths)?;
+            let contents = files.fingerprint(secret);
+            let is_steady = before == Some(Ok(contents)) && settled != Some(contents);
+            Ok((contents, is_steady.then(|| files.load(rule.as_ref()))))
+        });
+        let reading: Reading = reading.await.ok()?;
+        let seen = reading.as_ref().map(|(contents, _)| *contents).map_err(ToString::to_string);
+        if last.as_ref() == Some(&seen) || seen.as_ref().ok() == settled.as_ref() {
+            return Some(reading);
+        }
+        last = Some(seen);
+        sleep(DEBOUNCE).await;
+    }
+    let source = std::io::Error::other("they keep changing");
+    Some(Err(Error::System { action: "read the identity's files", source }))
+}
+
+impl Driver {
+    /// Applies new contents. Invalid files are retried at each poll, since a certificate may become valid later.
+    fn apply_files(&self, reading: Reading) {
+        lock(&self.settings).watched.looks += 1;
+        let (rejected, error) = match reading {
+            Err(error) => (Rejected::Unreadable(error.to_string()), error),
+            Ok((_, None)) => return,
+            Ok((contents, Some(loaded))) => {
+                let applied = match loaded {
+                    Ok(new) if self.is_given(&new) => Ok(()),
+                    Ok(new) => self.apply_identity(new),
+                    Err(error) => Err(error),
+                };
+                let Err(error) = applied else {
+                    let watched = &mut lock(&self.settings).watched;
+                    watched.settled = Some(contents);
+                    watched.rejected = None;
+                    return;
+                };
+                (Rejected::Contents(contents), error)
+            }
+        };
+        let mut settings = lock(&self.settings);
+        // If the earlier contents are restored, they must be checked again.
+        settings.watched.settled = None;
+        let is_new = settings.watched.rejected.as_ref() != Some(&rejected);
+        settings.watched.rejected = Some(rejected);
+        drop(settings);
+        if is_new {
+            self.report_failed_reload(&error);
+        }
+    }
+
+    fn is_given(&self, identity: &Identity) -> bool {
+        lock(&self.settings).given.as_ref().is_some_and(|given| given.holds(identity))
+    }
+}

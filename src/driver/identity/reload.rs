@@ -1,0 +1,351 @@
+//! Reloads the identity, and applies newer revocation lists (CRLs) that peers send. Everything is validated first;
+//! after a fault the old identity stays in use.
+
+use std::{
+    sync::{Arc, Weak},
+    time::SystemTime,
+};
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use tokio::{sync::mpsc, task::spawn_blocking};
+
+use crate::{
+    ConfigChange, Error, EventData, EventKind, Identity, IdentityStats, ListStats, NodeId,
+    driver::{Driver, Settings},
+    identity::{ListOutcome, NewAuthorities, Policy},
+    proto::revocation_lists::{List, ListVerdict},
+    types::{error::OneLine, node::days_left},
+    util::{
+        clock,
+        sync::{DeferredLogs, lock},
+    },
+};
+
+/// Reload statistics since the handle was created.
+#[derive(Clone, Debug, Default)]
+pub(in crate::driver) struct Renewals {
+    taken: u64,
+    pub(in crate::driver) failed: u64,
+    last: Option<SystemTime>,
+    /// The end of the issuer that the node serves.
+    pub(super) issuer_end: Option<SystemTime>,
+    /// Cached, because finding the issuer of a long list is slow.
+    lists: Vec<ListStats>,
+    /// A list that revokes this node's own certificate, kept so that it is reported once.
+    refused: Option<Bytes>,
+    /// The serial number of the node's certificate, if a list has revoked it.
+    revoked: Option<String>,
+    /// The serial number of the node's certificate, while an issuer calls it revoked without proof and none contradicts it.
+    #[cfg(any(feature = "authority", feature = "control"))]
+    pub(super) called_revoked: Option<String>,
+}
+
+impl Renewals {
+    pub(in crate::driver) fn of(identity: Option<&Identity>) -> Self {
+        Self { lists: identity.map(list_stats).unwrap_or_default(), ..Self::default() }
+    }
+
+    /// The lists whose successors are overdue.
+    pub(super) fn stale_lists(&self, now: SystemTime) -> Vec<ListStats> {
+        let lists = self.lists.iter().map(|list| list.at(now));
+        lists.filter(|list| list.stale).collect()
+    }
+}
+
+impl Settings {
+    pub(super) fn set_identity(&mut self, identity: Identity) {
+        self.renewals.lists = list_stats(&identity);
+        self.identity = Some(identity);
+    }
+
+    pub(super) fn note_revoked(&mut self, identity: &Identity) {
+        self.renewals.revoked = Some(identity.serial().into());
+    }
+
+    /// A list that revokes this node never comes into force, so that fact is kept apart.
+    fn note_refused_lists(&mut self, refused: &Identity) {
+        let current = self.identity.clone().map(|current| current.with_lists_of(refused));
+        if let Some(revoked) = current.filter(|current| current.is_revoked(clock::wall_now())) {
+            self.note_revoked(&revoked);
+        }
+    }
+}
+
+fn list_stats(identity: &Identity) -> Vec<ListStats> {
+    let lists = identity.lists().into_iter();
+    lists.map(|list| ListStats::new(list.number, list.entries, list.next_update)).collect()
+}
+
+/// A completed reload. Logged after `settings` is unlocked, since a log subscriber may read them.
+struct Reloaded {
+    identity: Identity,
+    closed: usize,
+}
+
+impl Reloaded {
+    fn log(&self) {
+        let Self { identity, closed } = self;
+        tracing::info!(
+            target: "phalanx::driver::identity_reload",
+            closed,
+            %identity,
+            "a new identity is in force"
+        );
+    }
+}
+
+impl Driver {
+    pub(crate) fn reload_identity(&self, identity: Identity) -> Result<(), Error> {
+        let applied = self.apply_identity(identity);
+        if let Err(error) = &applied {
+            self.report_failed_reload(error);
+        }
+        applied
+    }
+
+    /// Whether the certificate in use is revoked, by a list or by the word of an issuer.
+    #[cfg(any(feature = "authority", feature = "control"))]
+    pub(crate) fn is_revoked(&self) -> bool {
+        let settings = lock(&self.settings);
+        let in_use = settings.identity.as_ref().map(Identity::serial);
+        let Renewals { revoked, called_revoked, .. } = &settings.renewals;
+        in_use.is_some() && (in_use == revoked.as_deref() || in_use == called_revoked.as_deref())
+    }
+
+    /// Validates a new identity and puts it in use.
+    pub(super) fn apply_identity(&self, new: Identity) -> Result<(), Error> {
+        let updating = lock(&self.updating);
+        new.check_zone(self.setup().config.zone.as_deref())?;
+        // Held throughout, so that concurrent reloads cannot interleave.
+        let mut settings = lock(&self.settings);
+        let policy = settings.policy;
+        let warnings = new.warnings();
+        let in_force = self.renew(&mut settings, new, policy)?;
+        drop(settings);
+        drop(updating);
+        in_force.log();
+        for warning in warnings {
+            tracing::warn!(target: "phalanx::driver::identity_reload", "{warning}");
+        }
+        Ok(())
+    }
+
+    /// Applies a new configuration's identity and policy. Returns the change of identity, if any.
+    pub(in crate::driver) fn update_identity(
+        &self,
+        new: Option<&Identity>,
+        policy: Policy,
+    ) -> Result<Option<ConfigChange>, Error> {
+        let setup = self.setup();
+        let mut settings = lock(&self.settings);
+        // An unrelated change must not restore an identity that `reload_identity` or a peer's list has replaced.
+        let known = [&setup.checked.identity, &settings.given, &settings.identity];
+        let new = new.filter(|new| !known.iter().copied().flatten().any(|known| known.holds(new)));
+        let mut change = None;
+        let mut in_force = None;
+        if let Some(new) = new {
+            let old = settings.identity.as_ref().map_or_else(|| "none".into(), Identity::to_string);
+            in_force = Some(self.renew(&mut settings, new.clone(), policy)?);
+            change = Some(ConfigChange::new("identity", old, new.to_string()));
+        } else if policy != settings.policy
+            && let Some(identity) = &settings.identity
+        {
+            identity.check_usable(policy, clock::wall_now())?;
+            if let Some(run) = self.run() {
+                run.trust(identity, policy)?;
+            }
+        }
+        settings.policy = policy;
+        drop(settings);
+        if let Some(reloaded) = in_force {
+            reloaded.log();
+        }
+        Ok(change)
+    }
+
+    fn renew(&self, settings: &mut Settings, new: Identity, policy: Policy) -> Result<Reloaded, Error> {
+        if let Some(given) = &settings.given {
+            new.check_successor(given)?;
+        }
+        let identity = match &settings.identity {
+            // Keep lists from peers that are newer than the operator's.
+            Some(current) => new.clone().with_lists_of(current),
+            None => new.clone(),
+        };
+        if let Err(error) = identity.check_usable(policy, clock::wall_now()) {
+            settings.note_refused_lists(&identity);
+            return Err(error);
+        }
+        let closed = match self.run() {
+            Some(run) => run.reload(&identity, policy)?,
+            None => 0,
+        };
+        settings.given = Some(match &settings.given {
+            Some(given) => new.with_lists_of(given),
+            None => new,
+        });
+        settings.set_identity(identity.clone());
+        settings.renewals.taken += 1;
+        settings.renewals.last = Some(clock::wall_now());
+        Ok(Reloaded { identity, closed })
+    }
+
+    pub(in crate::driver) fn renewal_stats(&self, now: SystemTime) -> IdentityStats {
+        let settings = lock(&self.settings);
+        let end = settings.identity.as_ref().map(Identity::not_after);
+        let Renewals { taken, failed, last, lists, issuer_end, .. } = &settings.renewals;
+        IdentityStats {
+            not_after: end,
+            renew_by: settings.identity.as_ref().map(Identity::renew_by),
+            days_left: end.map(|end| days_left(end, now)),
+            looks: settings.watched.looks,
+            renewals: *taken,
+            failed_renewals: *failed,
+            last_renewal: *last,
+            issuer_not_after: *issuer_end,
+            revocation_lists: lists.iter().map(|list| list.at(now)).collect(),
+        }
+    }
+
+    pub(in crate::driver) fn report_failed_reload(&self, error: &Error) {
+        lock(&self.settings).renewals.failed += 1;
+        tracing::warn!(
+            target: "phalanx::driver::identity_reload",
+            error = %OneLine(&error),
+            advice = "correct the files, and reload",
+            "identity reload failed; keeping the old identity"
+        );
+        self.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
+        #[cfg(feature = "authority")]
+        self.enrolment.wake();
+    }
+
+    /// Adds intermediate CAs to the identity in use, so that their revocation lists can be verified.
+    pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
+        let Some(run) = self.run() else { return };
+        let mut settings = lock(&self.settings);
+        let Some(identity) = settings.identity.as_ref().map(|identity| identity.with_authorities(shown))
+        else {
+            return;
+        };
+        if run.trust(&identity, settings.policy).is_ok() {
+            settings.set_identity(identity);
+        }
+    }
+
+    /// Adds the lists of an earlier run, unless they revoke this node, which its peers will tell it.
+    pub(in crate::driver) fn take_saved_lists(&self, saved: &Identity) {
+        let mut settings = lock(&self.settings);
+        // The identity may have been reloaded meanwhile.
+        let Some(identity) = settings.identity.clone().map(|current| current.with_lists_of(saved)) else {
+            return;
+        };
+        if identity.check_usable(settings.policy, clock::wall_now()).is_ok() {
+            settings.set_identity(identity);
+        }
+    }
+
+    /// Verifies a revocation list from a peer, and applies it if it is newer.
+    fn take_list(&self, from: &NodeId, list: &List) {
+        let Some(run) = self.run() else { return };
+        let mut log = DeferredLogs::default();
+        let has_state_dir = self.state_file().is_some();
+        let mut settings = lock(&self.settings);
+        let Some(current) = &settings.identity else { return };
+        let (judged, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
+            ListOutcome::Known => (ListVerdict::Known, None),
+            ListOutcome::Bad(error) => {
+                log.push(move || {
+                    tracing::debug!(
+                        target: "phalanx::driver::identity_reload",
+                        %from,
+                        error = %OneLine(&error),
+                        "a revocation list was refused"
+                    );
+                });
+                (ListVerdict::Bad, None)
+            }
+            ListOutcome::News(identity) => match run.trust(&identity, settings.policy) {
+                Ok(closed) => {
+                    settings.set_identity((*identity).clone());
+                    if has_state_dir {
+                        run.saving.lists.set(&identity, settings.given.as_ref());
+                    }
+                    log.push(move || {
+                        tracing::info!(
+                            target: "phalanx::driver::identity_reload",
+                            %from,
+                            closed,
+                            %identity,
+                            "a newer revocation list is in force"
+                        );
+                    });
+                    (ListVerdict::News, None)
+                }
+                // The list revokes this node. All peers will refuse it, so report why.
+                Err(error) => {
+                    settings.note_refused_lists(&identity);
+                    let is_new = settings.renewals.refused.as_ref() != Some(&list.bytes);
+                    settings.renewals.refused = Some(list.bytes.clone());
+                    (ListVerdict::Known, is_new.then_some(error))
+                }
+            },
+        };
+        drop(settings);
+        drop(log);
+        run.step(|protocol, now| protocol.list_judged(from, judged, now));
+        if let Some(error) = failure {
+            self.report_failed_reload(&error);
+        }
+    }
+}
+
+/// Learns intermediate CAs from peers' chains. With the roots alone, their revocation lists could not be verified.
+pub(in crate::driver) async fn take_authorities(driver: Weak<Driver>, shown: Arc<NewAuthorities>) {
+    loop {
+        let new = shown.next().await;
+        let driver = driver.clone();
+        let learning = spawn_blocking(move || {
+            if let Some(driver) = driver.upgrade() {
+                driver.learn(new);
+            }
+        });
+        if learning.await.is_err() {
+            return; // the runtime ends
+        }
+    }
+}
+
+/// Verifies peers' revocation lists one at a time, on the blocking pool because a long list is slow.
+pub(in crate::driver) async fn judge_lists(driver: Weak<Driver>, mut lists: mpsc::Receiver<(NodeId, List)>) {
+    while let Some((from, list)) = lists.recv().await {
+        let driver = driver.clone();
+        let judging = spawn_blocking(move || {
+            if let Some(driver) = driver.upgrade() {
+                driver.take_list(&from, &list);
+            }
+        });
+        if judging.await.is_err() {
+            return; // the runtime ends
+        }
+    }
+}
+
+/// The current lists for the core, each under its partition's id. A CA's newest list also goes under the CA's id, the
+/// only one that version 0.1 knows.
+pub(in crate::driver) fn lists_of(identity: &Identity) -> Vec<List> {
+    let lists = identity.lists();
+    let mut announced = Vec::new();
+    for list in &lists {
+        let others = lists.iter().filter(|other| other.is_plain && other.issuer == list.issuer);
+        let is_newest = others.max_by_key(|other| &other.age) == Some(list);
+        let under =
+            |issuer, is_alias| List { issuer, age: list.age.clone(), bytes: list.der.clone(), is_alias };
+        announced.push(under(list.part, is_newest));
+        if is_newest {
+            announced.push(under(list.issuer, false));
+        }
+    }
+    announced
+}

@@ -1,0 +1,83 @@
+//! Ends the waits for a run's first sync, once its maps, tables and providers have applied the state.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
+
+use crate::driver::{
+    Driver, KeeperDuty, TableInput, core_clock, delivery::providers::Providers, running::Running,
+};
+
+/// How long the first sync waits for providers to apply the state.
+const APPLY_MAX: Duration = Duration::from_secs(10);
+/// How long the first sync waits for the buckets of rate limits. A peer must not hold it up for ever.
+const BUCKETS_MAX: Duration = Duration::from_secs(600);
+
+impl Running {
+    /// Marks the node as synced once its readers have applied the peers' state, and it has its buckets.
+    pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peers: usize) {
+        driver.watchers.notify_tables(&TableInput::Synced);
+        let fed = mark_feeds(driver);
+        let must_compare = driver.has_records_to_compare();
+        let providers = Arc::clone(&driver.providers);
+        let synced = Arc::clone(&self.synced);
+        let run = self.this.clone();
+        let buckets = driver.ask_keeper(KeeperDuty::Receive);
+        self.spawn(async move {
+            let report_page = || {
+                let run = run.upgrade()?;
+                let driver = run.driver()?;
+                run.read(|core| driver.report_vanished_page(core, peers))
+            };
+            while must_compare && report_page() == Some(true) {
+                tokio::task::yield_now().await;
+            }
+            await_readers(fed, &providers).await;
+            let _ = timeout(BUCKETS_MAX, buckets).await;
+            synced.send_replace(Some(peers));
+        });
+    }
+
+    /// Ends the waits for a sync once the readers have applied inherited state. An upgrade must not leave a node less
+    /// ready than it was.
+    pub(in crate::driver) fn settle_for_inherited(&self, driver: &Driver) {
+        let fed = mark_feeds(driver);
+        let providers = Arc::clone(&driver.providers);
+        let synced = Arc::clone(&self.synced);
+        self.spawn(async move {
+            await_readers(fed, &providers).await;
+            synced.send_modify(|peers| *peers = peers.or(Some(0)));
+        });
+    }
+}
+
+/// Returns a channel that closes once all maps and tables have applied the changes so far.
+fn mark_feeds(driver: &Driver) -> mpsc::Receiver<()> {
+    let (mark, fed) = mpsc::channel(1);
+    driver.watchers.notify_tables(&TableInput::Mark(mark));
+    fed
+}
+
+/// Waits for the providers, within a limit, and for the feeds however long they take: a synced node's maps are whole.
+async fn await_readers(fed: mpsc::Receiver<()>, providers: &Providers) {
+    let (mark, applied) = mpsc::channel(1);
+    providers.mark(&mark);
+    drop(mark); // the providers drop the clones
+    if timeout(APPLY_MAX, await_marks(applied)).await.is_err() {
+        tracing::warn!(
+            target: "phalanx::driver::running",
+            advice = "look for locks or slow I/O in it; the records still follow",
+            "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
+        );
+    }
+    await_marks(fed).await;
+}
+
+async fn await_marks(mut marks: mpsc::Receiver<()>) {
+    if core_clock::paused().is_some() {
+        // A blocking task keeps paused time from advancing while a thread works.
+        let _ = spawn_blocking(move || marks.blocking_recv()).await;
+    } else {
+        marks.recv().await;
+    }
+}

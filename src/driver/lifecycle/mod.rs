@@ -1,0 +1,11 @@
+//! Starts, reconfigures, upgrades and stops a node.
+
+pub(super) mod background;
+mod first_sync;
+pub(super) mod participant;
+pub(super) mod reconfigure;
+pub(super) mod runtime_check;
+pub(super) mod stages;
+pub(super) mod transitions;
+#[cfg(unix)]
+mod upgrade;

@@ -1,0 +1,252 @@
+//! Applies a new configuration to an existing handle, entirely or not at all.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use crate::{
+    Config, ConfigFault, Error, EventData, EventKind, Sign, StateType, Status, Updated,
+    config::Checked,
+    driver::Driver,
+    proto::{
+        ProtocolConfig, RoleRules, Signed,
+        config::{CONFIRMATIONS, VERSION_MAX, VERSION_MIN},
+    },
+    types::error::OneLine,
+    util::sync::{lock, read, write},
+};
+
+/// A setting that turns the sharing of built-in types on and off.
+struct Switch {
+    key: &'static str,
+    /// The first type identifies the switch.
+    types: &'static [StateType],
+    get: fn(&mut Config) -> &mut bool,
+}
+
+const SWITCHES: [Switch; 4] = [
+    Switch { key: "sync-health", types: &[StateType::HEALTH], get: |config| &mut config.sync_health },
+    Switch {
+        key: "sync-circuit-breaker",
+        types: &[StateType::CIRCUIT_BREAKER],
+        get: |config| &mut config.sync_circuit_breaker,
+    },
+    Switch {
+        key: "sync-drain",
+        types: &[StateType::DRAIN, StateType::DRAIN_PROGRESS],
+        get: |config| &mut config.sync_drain,
+    },
+    Switch {
+        key: "sync-conntrack",
+        types: &[StateType::CONNTRACK],
+        get: |config| &mut config.sync_conntrack,
+    },
+];
+
+/// The built-in types that a configuration does not share.
+pub(in crate::driver) fn switched_off(config: &Config) -> BTreeSet<StateType> {
+    let mut config = config.clone();
+    let off = SWITCHES.iter().filter(|switch| !*(switch.get)(&mut config));
+    off.flat_map(|switch| switch.types).cloned().collect()
+}
+
+/// The current configuration. Current tags, switched types and identity are stored separately.
+pub(in crate::driver) struct Setup {
+    pub(in crate::driver) config: Config,
+    pub(in crate::driver) checked: Checked,
+}
+
+impl Setup {
+    /// Makes paths absolute, since a daemonising program may change its directory.
+    pub(in crate::driver) fn new(mut config: Config, checked: Checked) -> Self {
+        config.zone.clone_from(&checked.zone);
+        let Config { seeds_file, state_dir, token_file, tls, .. } = &mut config;
+        let paths =
+            [seeds_file, state_dir, token_file, &mut tls.ca, &mut tls.cert, &mut tls.key, &mut tls.crl];
+        for path in paths.into_iter().flatten() {
+            if let Ok(absolute) = std::path::absolute(&*path) {
+                *path = absolute;
+            }
+        }
+        Self { config, checked }
+    }
+}
+
+impl Driver {
+    pub(crate) fn has_table(&self, state_type: &StateType) -> bool {
+        lock(&self.tables).contains(state_type)
+    }
+
+    pub(in crate::driver) fn setup(&self) -> Arc<Setup> {
+        Arc::clone(&read(&self.setup))
+    }
+
+    pub(crate) fn dead_node_reclaim(&self) -> Duration {
+        self.setup().config.dead_node_reclaim
+    }
+
+    pub(crate) fn update_config(self: &Arc<Self>, config: Config) -> Result<Updated, Error> {
+        let config = config.with_default_files();
+        let checked = config.check()?; // reads files: before any lock
+        self.check_name(&config, &checked)?;
+        let setup = Setup::new(config, checked);
+        let Setup { config, checked } = &setup;
+        let _guard = lock(&self.updating);
+        let mut changes = self.config().changes_to(config);
+        if matches!(self.status(), Status::Starting | Status::Running) {
+            let fixed: Vec<_> = changes.iter().filter(|change| change.needs_restart()).cloned().collect();
+            if !fixed.is_empty() {
+                return Err(Error::NeedsRestart { changes: fixed });
+            }
+        }
+        // The last step that can fail.
+        let renewed = self.update_identity(checked.identity.as_ref(), config.tls.policy());
+        if let Err(error) = &renewed {
+            self.report_failed_reload(error);
+        }
+        changes.extend(renewed?);
+        for warning in &checked.warnings {
+            tracing::warn!(target: "phalanx::driver::reconfigure", "{}", OneLine(warning));
+        }
+        let setup = Arc::new(setup);
+        *write(&self.setup) = Arc::clone(&setup);
+        self.batch_len.store(setup.config.max_batch_size, SeqCst);
+        if let Some(run) = self.run() {
+            run.reconfigure(&self.protocol_config(run.cluster.clone(), run.advertised(), run.epoch));
+            self.update_background(&run);
+        }
+        self.put_tags(setup.config.tags.clone());
+        for switch in &SWITCHES {
+            let on = *(switch.get)(&mut setup.config.clone());
+            self.switch(switch, on);
+        }
+        for change in &changes {
+            tracing::info!(
+                target: "phalanx::driver::reconfigure",
+                change = %OneLine(change),
+                "a setting has changed"
+            );
+        }
+        #[cfg(feature = "authority")]
+        self.enrolment.wake(); // there may be a new token
+        Ok(Updated { changes })
+    }
+
+    /// Refuses a change of node id: providers and tables depend on it.
+    fn check_name(&self, config: &Config, checked: &Checked) -> Result<(), Error> {
+        let names_none = checked.enrolment.is_none()
+            && checked.identity.as_ref().is_none_or(|identity| identity.node_id().is_none());
+        if checked.node_id == self.node_id || config.has_no_name() && names_none {
+            return Ok(());
+        }
+        let fault = ConfigFault::new(
+            "node-id",
+            format_args!("\"{}\"", checked.node_id),
+            format!("this handle is {}, and its id cannot change", self.node_id),
+            "make a Cluster for each node",
+        );
+        Err(Error::Config { faults: vec![fault] })
+    }
+
+    /// The given configuration with all later changes applied.
+    pub(crate) fn config(&self) -> Config {
+        let settings = lock(&self.settings);
+        let mut config = self.setup().config.clone();
+        for switch in &SWITCHES {
+            *(switch.get)(&mut config) = !switch.types.iter().any(|of| read(&self.off).contains(of));
+        }
+        config.tags.clone_from(&settings.tags);
+        config.identity = config.identity.and(settings.identity.clone());
+        config
+    }
+
+    pub(in crate::driver) fn protocol_config(
+        &self,
+        cluster: String,
+        address: SocketAddr,
+        epoch: u64,
+    ) -> ProtocolConfig {
+        let config = &self.setup().config;
+        let settings = ProtocolConfig {
+            node_id: self.node_id(),
+            cluster,
+            epoch,
+            versions: (VERSION_MIN, VERSION_MAX),
+            address,
+            zone: config.zone.clone(),
+            tags: lock(&self.settings).tags.clone(),
+            gossip_interval: config.gossip_interval,
+            gossip_fanout: config.gossip_fanout,
+            push_pull_interval: config.push_pull_interval,
+            max_batch_size: config.max_batch_size,
+            ping_interval: config.ping_interval,
+            ping_timeout: config.ping_timeout,
+            ping_req_count: config.ping_req_count,
+            suspicion_mult: config.suspicion_mult,
+            port_probes: config.port_probes,
+            suspicion: None,
+            confirmations: CONFIRMATIONS,
+            dead_node_reclaim: config.dead_node_reclaim,
+            tombstone_ttl: config.tombstone_ttl,
+            max_connections: config.max_connections,
+            kept_connections: config.kept_connections,
+            disabled: read(&self.off).clone(),
+            signed: match config.sign {
+                Sign::All => Signed::All,
+                Sign::Claims if config.sign_types.is_empty() => Signed::None,
+                Sign::Claims => Signed::Types(config.sign_types.iter().cloned().collect()),
+            },
+            roles: RoleRules { mode: config.roles, further: config.guard_types.iter().cloned().collect() },
+        };
+        if config.fast_detection { settings.detecting_fast() } else { settings }
+    }
+
+    /// The configuration key that switches a type off here, if it is off.
+    pub(crate) fn switch_off(&self, state_type: &StateType) -> Option<&'static str> {
+        let off = read(&self.off);
+        if off.is_empty() || !off.contains(state_type) {
+            return None;
+        }
+        SWITCHES.iter().find(|switch| switch.types.contains(state_type)).map(|switch| switch.key)
+    }
+
+    /// Turns the sharing of a built-in type on or off. Returns whether that is a change.
+    pub(crate) fn set_sync(&self, state_type: &StateType, on: bool) -> Result<bool, Error> {
+        let switch = SWITCHES.iter().find(|switch| switch.types.first() == Some(state_type));
+        let switch = switch.ok_or_else(|| Error::NotSwitchable { state_type: state_type.to_string() })?;
+        let _guard = lock(&self.updating);
+        Ok(self.switch(switch, on))
+    }
+
+    /// Like `set_sync`, for callers that hold `updating`.
+    fn switch(&self, switch: &Switch, on: bool) -> bool {
+        let state_type = &switch.types[0];
+        if read(&self.off).contains(state_type) != on {
+            return false;
+        }
+        for of in switch.types {
+            if on {
+                write(&self.off).remove(of);
+            } else {
+                write(&self.off).insert(of.clone());
+            }
+            self.command(|protocol, now| protocol.set_sync(of, on, now));
+            // Page by page, so that a million records do not hold up the protocol.
+            let mut next = (!on).then_some(0);
+            while let Some(first) = next {
+                next = self.command(|protocol, now| protocol.drop_page(of, first, now)).flatten();
+            }
+        }
+        self.publish_own(
+            EventKind::SyncSwitched,
+            EventData::Switched { state_type: state_type.to_string(), on },
+        );
+        if on {
+            self.providers.offer_if(|of| switch.types.contains(of));
+        }
+        true
+    }
+}

@@ -1,0 +1,51 @@
+//! Checks that the caller's tokio runtime has I/O and timers. tokio only reveals their absence by panicking
+//! (tokio-rs/tokio#8361). The panic is caught, but the program's panic hook sees it: hiding it would mean replacing the
+//! hook, which belongs to the whole process.
+
+use std::{panic::catch_unwind, time::Duration};
+
+use tokio::runtime::Handle;
+
+use crate::{Error, driver::core_clock};
+
+/// Fails unless a node can run on the current runtime.
+pub(in crate::driver) fn check() -> Result<(), Error> {
+    Handle::try_current().map_err(|_| Error::NoRuntime)?;
+    let probed = catch_unwind(|| {
+        drop(tokio::time::sleep(Duration::ZERO));
+        // The in-memory network needs no sockets.
+        if core_clock::paused().is_none() {
+            drop(socket()); // a failure is reported when the node binds
+        }
+    });
+    probed.map_err(|_| Error::NoRuntime)
+}
+
+#[cfg(unix)]
+fn socket() -> std::io::Result<tokio::net::UnixDatagram> {
+    tokio::net::UnixDatagram::unbound()
+}
+
+#[cfg(not(unix))]
+fn socket() -> std::io::Result<tokio::net::UdpSocket> {
+    let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0))?;
+    socket.set_nonblocking(true)?;
+    tokio::net::UdpSocket::from_std(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    #[test]
+    fn a_runtime_without_time_or_sockets_is_none() {
+        let ask = |runtime: &mut Builder| runtime.build().unwrap().block_on(async { check().is_ok() });
+        assert!(ask(Builder::new_current_thread().enable_all()));
+        for runtime in [&mut Builder::new_current_thread(), &mut Builder::new_multi_thread()] {
+            assert!(!ask(runtime.enable_io()) && !ask(runtime) && check().is_err());
+        }
+        assert!(!ask(Builder::new_current_thread().enable_time()));
+    }
+}

@@ -1,0 +1,243 @@
+//! The stages of a handle, and the transitions between them. A handle has at most one run at a time.
+//!
+//! `Stopped → Starting → Running → Stopping → Stopped`; a failed or cancelled run skips stages. Transitions name their
+//! run, so that a late caller cannot affect the next one.
+
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::watch;
+
+use crate::{Membership, Status, driver::running::Running, types::members::LiveMembers, util::sync::lock};
+
+#[derive(Default)]
+pub(in crate::driver) struct Lifecycle {
+    stage: Mutex<Stage>,
+    /// Mirrors the run id and status, for waiters.
+    progress: watch::Sender<(u64, Status)>,
+    /// True from a completed hand-over until the next start.
+    is_handed_over: watch::Sender<bool>,
+    /// The members of the run that answers reads, or none.
+    members: watch::Sender<LiveMembers>,
+}
+
+#[derive(Default)]
+struct Stage {
+    status: Status,
+    run_id: u64,
+    run: Option<Arc<Running>>,
+    /// A call of `end` is closing the run.
+    ending: bool,
+    hand_over: HandOver,
+    members: LiveMembers,
+}
+
+impl Stage {
+    fn is(&self, run_id: u64, status: Status) -> bool {
+        self.run_id == run_id && self.status == status && !self.ending
+    }
+
+    fn readable(&self) -> Option<&Arc<Running>> {
+        let is_readable = self.status == Status::Running || self.hand_over != HandOver::None;
+        if is_readable { self.run.as_ref() } else { None }
+    }
+}
+
+#[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum HandOver {
+    #[default]
+    None,
+    InProgress,
+    /// In progress, and a stop waits for the outcome.
+    Awaited,
+    /// The next process serves. The last state stays readable until the stop.
+    Done,
+}
+
+/// The outcome of `begin_start`.
+pub(in crate::driver) enum StartClaim {
+    Granted(u64),
+    /// The node is starting or running, or was stopped during the hand-over.
+    Refused,
+    /// Try again when this run has ended.
+    After(u64),
+}
+
+/// The duty of the caller of `begin_stop`.
+pub(in crate::driver) enum StopDuty {
+    Leave(Arc<Running>),
+    CancelStart,
+    /// End the run without a leave: another process has the node.
+    End,
+    Wait,
+}
+
+impl Lifecycle {
+    pub(in crate::driver) fn begin_start(&self, is_taken_back: bool) -> StartClaim {
+        let mut stage = lock(&self.stage);
+        match stage.status {
+            _ if is_taken_back && stage.hand_over != HandOver::InProgress => StartClaim::Refused,
+            Status::Stopped => {
+                *stage = Stage { run_id: stage.run_id + 1, ..Stage::default() };
+                self.enter(&mut stage, Status::Starting);
+                self.is_handed_over.send_replace(false);
+                StartClaim::Granted(stage.run_id)
+            }
+            Status::Starting | Status::Running => StartClaim::Refused,
+            Status::Stopping => StartClaim::After(stage.run_id),
+        }
+    }
+
+    /// Lets `run` accept commands; `false` if it was stopped meanwhile.
+    pub(in crate::driver) fn install(&self, run: &Arc<Running>) -> bool {
+        let mut stage = lock(&self.stage);
+        let is_ours = stage.is(run.run_id, Status::Starting);
+        if is_ours {
+            stage.run = Some(Arc::clone(run));
+            self.enter(&mut stage, Status::Running);
+        }
+        is_ours
+    }
+
+    /// Returns the id of the run to stop, and the caller's part in stopping it.
+    pub(in crate::driver) fn begin_stop(&self) -> (u64, StopDuty) {
+        let mut stage = lock(&self.stage);
+        if stage.hand_over == HandOver::InProgress {
+            stage.hand_over = HandOver::Awaited; // also while stopped, which cancels the take-back
+        }
+        let duty = match stage.status {
+            Status::Stopping if stage.hand_over == HandOver::Done => StopDuty::End,
+            Status::Stopping | Status::Stopped => StopDuty::Wait,
+            Status::Starting | Status::Running => {
+                self.enter(&mut stage, Status::Stopping);
+                stage.run.clone().map_or(StopDuty::CancelStart, StopDuty::Leave)
+            }
+        };
+        (stage.run_id, duty)
+    }
+
+    /// Ends a run at any stage, once. `close` runs unlocked and before the status changes, or the next start would find
+    /// the port in use.
+    pub(in crate::driver) fn end(&self, run_id: u64, close: impl FnOnce(&Running)) -> bool {
+        let mut stage = lock(&self.stage);
+        if stage.run_id != run_id || stage.status == Status::Stopped || stage.ending {
+            return false;
+        }
+        stage.ending = true;
+        let run = stage.run.take();
+        self.publish_members(&stage);
+        drop(stage);
+        if let Some(run) = &run {
+            close(run);
+        }
+        let mut stage = lock(&self.stage);
+        stage.ending = false;
+        self.enter(&mut stage, Status::Stopped);
+        true
+    }
+
+    fn enter(&self, stage: &mut Stage, next: Status) {
+        let is_allowed = match next {
+            Status::Starting => stage.status == Status::Stopped,
+            Status::Running => stage.status == Status::Starting,
+            Status::Stopping => matches!(stage.status, Status::Starting | Status::Running),
+            Status::Stopped => stage.status != Status::Stopped,
+        };
+        debug_assert!(is_allowed, "{:?} to {next:?}", stage.status);
+        stage.status = next;
+        self.publish_members(stage);
+        self.progress.send_replace((stage.run_id, next));
+    }
+
+    /// Replaces a run's members with a function of the previous ones.
+    pub(in crate::driver) fn update_members(
+        &self,
+        run_id: u64,
+        update: impl FnOnce(&LiveMembers) -> LiveMembers,
+    ) {
+        let mut stage = lock(&self.stage);
+        if stage.run_id == run_id {
+            stage.members = update(&stage.members);
+            self.publish_members(&stage);
+        }
+    }
+
+    fn publish_members(&self, stage: &Stage) {
+        let members = stage.readable().map(|_| Arc::clone(&stage.members)).unwrap_or_default();
+        let has_changed = *self.members.borrow() != members;
+        if has_changed {
+            self.members.send_replace(members);
+        }
+    }
+
+    pub(in crate::driver) fn members(&self) -> Membership {
+        Membership::new(self.members.subscribe())
+    }
+
+    pub(in crate::driver) fn status(&self) -> Status {
+        lock(&self.stage).status
+    }
+
+    pub(in crate::driver) fn run_id(&self) -> u64 {
+        lock(&self.stage).run_id
+    }
+
+    pub(in crate::driver) fn is(&self, run_id: u64, status: Status) -> bool {
+        lock(&self.stage).is(run_id, status)
+    }
+
+    /// The run that accepts commands.
+    pub(in crate::driver) fn running(&self) -> Option<Arc<Running>> {
+        let stage = lock(&self.stage);
+        if stage.status == Status::Running { stage.run.clone() } else { None }
+    }
+
+    /// The run that answers reads, which it also does between a hand-over and the stop.
+    pub(in crate::driver) fn readable(&self) -> Option<Arc<Running>> {
+        lock(&self.stage).readable().cloned()
+    }
+
+    /// Waits until the run is stopping or has ended.
+    pub(in crate::driver) async fn stopping(&self, run_id: u64) {
+        let is_over = |now: &(u64, _)| now.0 != run_id || matches!(now.1, Status::Stopping | Status::Stopped);
+        let _ = self.progress.subscribe().wait_for(is_over).await; // `self` owns the sender
+    }
+
+    pub(in crate::driver) async fn ended(&self, run_id: u64) {
+        let _ = self.progress.subscribe().wait_for(|now| now.0 != run_id || now.1 == Status::Stopped).await;
+    }
+}
+
+#[cfg(unix)]
+impl Lifecycle {
+    /// Returns `false` unless the run is running.
+    pub(super) fn begin_hand_over(&self, run_id: u64) -> bool {
+        let mut stage = lock(&self.stage);
+        let is_ours = stage.is(run_id, Status::Running);
+        if is_ours {
+            stage.hand_over = HandOver::InProgress;
+            self.enter(&mut stage, Status::Stopping);
+        }
+        is_ours
+    }
+
+    /// Returns whether a stop is waiting, in which case the caller must end the run.
+    pub(super) fn finish_hand_over(&self, run_id: u64) -> bool {
+        let mut stage = lock(&self.stage);
+        if stage.run_id != run_id {
+            return false;
+        }
+        self.is_handed_over.send_replace(true);
+        let is_awaited = stage.hand_over == HandOver::Awaited;
+        stage.hand_over = HandOver::Done;
+        is_awaited
+    }
+
+    pub(super) async fn handed_over(&self) {
+        let _ = self.is_handed_over.subscribe().wait_for(|is_so| *is_so).await; // `self` owns the sender
+    }
+
+    pub(super) fn is_stop_waiting(&self) -> bool {
+        lock(&self.stage).hand_over == HandOver::Awaited
+    }
+}

@@ -1,0 +1,431 @@
+//! Graceful upgrade: hands a running node over to a new process through a Unix socket.
+//!
+//! Only the node's user can open the socket, so a stolen certificate cannot displace a live node. The new process likewise
+//! believes only a listener of its own user or of root. The old process stops writing, passes on its state and port, and
+//! resumes the node unless the new one confirms that it serves.
+//!
+//! ```text
+//! next: phalanx upgrade 1 <cluster> <node> <port, or 0 for the old one's>
+//! old:  state <length> <port>, and so many bytes of a state file; or: no <reason>
+//! next: ready
+//! old:  yours, once it has let go of the port, or answers to the node's name no more
+//! next: serving
+//! old:  the buckets of rate limits, up to the end of the stream. 3d93a36e and earlier neither send nor read them
+//! ```
+
+use std::{
+    fs,
+    io::{self, BufRead, BufReader, ErrorKind, Read, Write},
+    net::{SocketAddr, UdpSocket},
+    os::unix::{
+        fs::{FileTypeExt, MetadataExt},
+        net::UnixStream,
+    },
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
+
+use super::runtime_check;
+use crate::{
+    Error, EventData, EventKind, NodeId, Status,
+    driver::{
+        Driver, KeeperDuty, QUIESCE_MAX, Started, Transition,
+        persistence::state_file::{self, InitialState, SavedState},
+        running::Running,
+    },
+    proto::Protocol,
+    types::error::OneLine,
+    util::{clock, files, shown::one_line},
+};
+
+const GREETING: &str = "phalanx upgrade 1";
+/// Time limit for each read and write. A million records take seconds to save or load.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// The wait for the buckets. The node serves by then, so a process that hangs must not hold up its program for long.
+const BUCKETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a port may take to be free after its socket was closed.
+const PORT_FREE: Duration = Duration::from_millis(500);
+const LINE_LEN_MAX: u64 = 1_024;
+/// Pause after a failed accept, for instance when file descriptors run out.
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+
+/// The connection to the old process, which resumes the node if this is dropped without `let_go`.
+struct Predecessor(BufReader<UnixStream>);
+
+impl Predecessor {
+    /// Requests the node from the process that listens at `socket`; `None` if there is none.
+    fn ask(
+        socket: &Path,
+        cluster: &str,
+        node: &NodeId,
+        bind: SocketAddr,
+    ) -> io::Result<Option<(Self, SavedState, u16)>> {
+        let stream = match UnixStream::connect(socket) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+                return Ok(None);
+            }
+            stream => stream?,
+        };
+        let mut old = Self(with_timeouts(of_trusted_listener(stream, socket)?)?);
+        write_line(&mut old.0, &format!("{GREETING} {cluster} {node} {}", bind.port()))?;
+        let answer = read_line(&mut old.0)?;
+        let (length, port) = match answer.split(' ').collect::<Vec<_>>()[..] {
+            ["state", length, port] => (length.parse().ok(), port.parse().ok()),
+            _ => (None, None),
+        };
+        let refused = || io::Error::other(one_line(answer.strip_prefix("no ").unwrap_or(&answer)));
+        let (length, port) = length.zip(port).ok_or_else(refused)?;
+        let mut state = Vec::new();
+        old.0.by_ref().take(length).read_to_end(&mut state)?;
+        let saved = state_file::parse(&state.into()).map_err(io::Error::other)?;
+        write_line(&mut old.0, "ready")?;
+        expect(&mut old.0, "yours")?;
+        if bind.port() == 0 || bind.port() == port {
+            await_port(SocketAddr::new(bind.ip(), port));
+        }
+        Ok(Some((old, saved, port)))
+    }
+
+    /// Returns the process's buckets, if it has any.
+    fn let_go(mut self) -> Option<Vec<u8>> {
+        if let Err(error) = write_line(&mut self.0, "serving") {
+            tracing::warn!(
+                target: "phalanx::driver::upgrade",
+                error = %OneLine(&error),
+                advice = "if both processes run, stop one",
+                "the previous process has exited or taken the node back"
+            );
+            return None;
+        }
+        // macOS refuses this once the other end has closed, and the read then does not wait.
+        let _ = self.0.get_ref().set_read_timeout(Some(BUCKETS_TIMEOUT));
+        let mut buckets = Vec::new();
+        self.0.read_to_end(&mut buckets).ok()?;
+        Some(buckets).filter(|buckets| !buckets.is_empty())
+    }
+}
+
+/// Returns the connection if this user or root listens at its other end. Anybody else could have bound a free path, and
+/// would choose the node's records.
+fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStream> {
+    // Only tokio's stream has a stable way to read the credentials.
+    stream.set_nonblocking(true)?;
+    let stream = tokio::net::UnixStream::from_std(stream)?;
+    let user = stream.peer_cred()?.uid();
+    if !files::is_trusted_user(user) {
+        let text = format!(
+            "a process of user {user} listens at {}; run both processes as one user, and keep the socket in a \
+             directory that only this user may write to",
+            socket.display()
+        );
+        return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+    }
+    stream.into_std()
+}
+
+/// Waits for the port to be free: a child being forked briefly shares the old process's socket.
+fn await_port(address: SocketAddr) {
+    let begun = clock::monotonic();
+    while UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+        && begun.elapsed() < PORT_FREE
+    {
+        std::thread::park_timeout(Duration::from_millis(1));
+    }
+}
+
+fn with_timeouts(stream: UnixStream) -> io::Result<BufReader<UnixStream>> {
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+    Ok(BufReader::new(stream))
+}
+
+fn write_line(to: &mut BufReader<UnixStream>, line: &str) -> io::Result<()> {
+    to.get_mut().write_all(format!("{line}\n").as_bytes())
+}
+
+fn read_line(from: &mut BufReader<UnixStream>) -> io::Result<String> {
+    let mut line = String::new();
+    from.by_ref().take(LINE_LEN_MAX).read_line(&mut line)?;
+    match line.pop() {
+        Some('\n') => Ok(line),
+        _ => Err(io::Error::new(ErrorKind::UnexpectedEof, "the other process is gone")),
+    }
+}
+
+fn expect(from: &mut BufReader<UnixStream>, word: &str) -> io::Result<()> {
+    let heard = read_line(from)?;
+    if heard == word {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("{:?} in place of {word}", one_line(&heard))))
+    }
+}
+
+/// The upgrade socket. Its file is removed on drop, unless the next process owns the path.
+struct UpgradeSocket {
+    listener: UnixListener,
+    path: PathBuf,
+    is_passed_on: Arc<AtomicBool>,
+    user: u32,
+}
+
+impl UpgradeSocket {
+    /// Binds a socket for this user only. Replaces a stale socket or, if `is_ours`, that of the predecessor.
+    fn open(path: &Path, is_ours: bool) -> io::Result<Self> {
+        files::check_links(path)?;
+        if is_ours {
+            let _ = files::remove(path); // `bind` reports any problem
+        }
+        let listener = match UnixListener::bind(path) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                // Linux refuses a connection to a regular file too.
+                let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
+                if !fs::metadata(path)?.file_type().is_socket()
+                    || !UnixStream::connect(path).is_err_and(is_refused)
+                {
+                    return Err(error);
+                }
+                files::remove(path)?;
+                UnixListener::bind(path)?
+            }
+            bound => bound?,
+        };
+        files::set_mode(path, 0o600)?;
+        let user = fs::symlink_metadata(path)?.uid();
+        Ok(Self { listener, path: path.into(), is_passed_on: Arc::default(), user })
+    }
+
+    /// Accepts the next connection from this user or root.
+    async fn next(&self) -> UnixStream {
+        loop {
+            let asked = match self.listener.accept().await {
+                Ok((stream, _)) => stream.peer_cred().map(|peer| (peer.uid(), stream)),
+                Err(error) => Err(error),
+            };
+            match asked.and_then(|(user, stream)| Ok((user, stream.into_std()?))) {
+                Ok((user, stream)) if user == self.user || user == 0 => return stream,
+                Ok((user, _)) => {
+                    tracing::warn!(
+                        target: "phalanx::driver::upgrade",
+                        user,
+                        advice = "run the new process as the same user",
+                        "another user's process asked for this node"
+                    );
+                }
+                Err(error) => {
+                    tracing::debug!(
+                        target: "phalanx::driver::upgrade",
+                        error = %OneLine(&error),
+                        "the upgrade socket failed to accept; retrying"
+                    );
+                    sleep(ACCEPT_RETRY).await;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for UpgradeSocket {
+    fn drop(&mut self) {
+        if !self.is_passed_on.load(SeqCst) {
+            let _ = files::remove(&self.path); // the next process replaces it
+        }
+    }
+}
+
+async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: Weak<Driver>) {
+    loop {
+        let stream = listener.next().await;
+        let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else { return };
+        let socket = listener.path.clone();
+        let is_passed_on = Arc::clone(&listener.is_passed_on);
+        // On a thread, because this task ends with the run.
+        let thread = std::thread::Builder::new().name("phalanx-upgrade".into());
+        if let Err(error) = thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on)) {
+            tracing::warn!(
+                target: "phalanx::driver::upgrade",
+                error = %OneLine(&error),
+                advice = "read the new process's log, and start it again",
+                "hand-over failed; this process keeps the node"
+            );
+        }
+    }
+}
+
+impl Driver {
+    /// Starts the node, taking it over from a running process if there is one, and listens for the next process.
+    pub(crate) async fn upgrade(self: &Arc<Self>, socket: PathBuf) -> Result<Option<Started>, Error> {
+        use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+
+        let socket = std::path::absolute(&socket).unwrap_or(socket);
+        if !self.setup().config.enabled || self.status() != Status::Stopped {
+            return self.start().await;
+        }
+        runtime_check::check()?;
+        let system =
+            |source| Error::System { action: "take the node over from the process that runs it", source };
+        // Resolve first: a slow name server must not prolong the gap between the two processes.
+        let advertised = self.advertised_ip().await;
+        let cluster = self.identity().map(|identity| identity.cluster_name().to_owned());
+        let node = self.node_id();
+        let at = socket.clone();
+        let bind = self.setup().config.bound();
+        let asking = spawn_blocking(move || Predecessor::ask(&at, &cluster.unwrap_or_default(), &node, bind));
+        let asked = match asking.await.map_err(io::Error::other).and_then(|asked| asked) {
+            // The old process has exited. If not, it still has the port and the id, and the start fails.
+            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => None,
+            asked => asked.map_err(system)?,
+        };
+        let (old, initial) = match asked {
+            Some((old, saved, port)) => {
+                let port = Some(port);
+                (Some(old), Some(InitialState { saved, advertised, port, ..InitialState::default() }))
+            }
+            None => (None, None),
+        };
+        let started = self.serve_until_asked(socket, initial).await?;
+        if let Some(old) = old
+            && let Ok(Some(buckets)) = spawn_blocking(|| old.let_go()).await
+        {
+            let _ = self.ask_keeper(KeeperDuty::Import(buckets)).await;
+        }
+        Ok(started)
+    }
+
+    pub(crate) async fn handed_over(&self) {
+        self.lifecycle.handed_over().await;
+    }
+
+    async fn serve_until_asked(
+        self: &Arc<Self>,
+        socket: PathBuf,
+        initial: Option<InitialState>,
+    ) -> Result<Option<Started>, Error> {
+        let listener = UpgradeSocket::open(&socket, initial.is_some())
+            .map_err(|source| Error::System { action: "listen on the upgrade socket", source })?;
+        self.announce(Transition::TakeOver(&socket));
+        let started = self.start_with(initial).await?;
+        if let Some(run) = self.run() {
+            run.spawn(accept_successors(listener, Arc::downgrade(&run), Arc::downgrade(self)));
+        }
+        Ok(started)
+    }
+
+    fn hand_over(
+        self: &Arc<Self>,
+        run: &Arc<Running>,
+        stream: UnixStream,
+        socket: PathBuf,
+        is_passed_on: &AtomicBool,
+    ) {
+        let Ok(mut next) = with_timeouts(stream) else { return };
+        let Ok(request) = read_line(&mut next) else { return };
+        let port = match self.accept_request(&request, run) {
+            Ok(port) => port,
+            Err(reason) => {
+                let _ = write_line(&mut next, &format!("no {reason}")); // it may have gone
+                return;
+            }
+        };
+        tracing::info!(target: "phalanx::node", "another process takes the node over");
+        is_passed_on.store(true, SeqCst);
+        self.announce(Transition::HandOver(&socket));
+        match self.pass_on(run, &mut next, port) {
+            Ok(()) => {
+                tracing::info!(target: "phalanx::node", "hand-over complete; the last state stays readable");
+                self.publish_own(EventKind::ClusterHandedOver, EventData::None);
+                if self.lifecycle.finish_hand_over(run.run_id) {
+                    self.end(run.run_id);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(
+                    target: "phalanx::driver::upgrade",
+                    error = %OneLine(&error),
+                    advice = "read the new process's log, and start it again",
+                    "hand-over failed; this process keeps the node"
+                );
+                self.take_back(run, socket);
+            }
+        }
+    }
+
+    /// Begins the hand-over and returns the port that the next process wants, or else the reason for the refusal.
+    fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
+        let port = self.wanted_port(request, run)?;
+        let has_begun = self.lifecycle.begin_hand_over(run.run_id);
+        if has_begun { Ok(port) } else { Err("the node is stopping") }
+    }
+
+    fn wanted_port(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
+        let asked =
+            request.strip_prefix(GREETING).map(|rest| rest.split_ascii_whitespace().collect::<Vec<_>>());
+        match asked.as_deref() {
+            Some([cluster, node, port])
+                if *cluster == run.cluster.as_str() && *node == self.node_id.as_str() =>
+            {
+                port.parse().map_err(|_| "the port is not a number")
+            }
+            Some([_, _, _]) => Err("another node runs here"),
+            _ => Err("unsupported hand-over protocol version"),
+        }
+    }
+
+    /// Sends the state and releases the port. Returns once the new process serves.
+    fn pass_on(&self, run: &Running, next: &mut BufReader<UnixStream>, wanted: u16) -> io::Result<()> {
+        run.step(Protocol::announce_hand_over);
+        run.seal(); // so that the state contains every accepted write
+        let state = state_file::state_of(run)?;
+        let port = run.bound.port();
+        write_line(next, &format!("state {} {port}", state.len()))?;
+        next.get_mut().write_all(&state)?;
+        drop(state);
+        expect(next, "ready")?;
+        // Wait for a write of the state file in progress: from now on the file belongs to the new process.
+        let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
+        run.retire(wanted == 0 || wanted == port);
+        drop(writing);
+        write_line(next, "yours")?;
+        expect(next, "serving")?;
+        run.retire(true); // peers know the new address by now
+        if let Ok(buckets) = self.ask_keeper(KeeperDuty::Export).blocking_recv() {
+            let _ = next.get_mut().write_all(&buckets); // an earlier release has closed the stream
+        }
+        Ok(())
+    }
+
+    /// Restarts the node from its state after a failed hand-over, unless it was stopped meanwhile.
+    fn take_back(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
+        if self.lifecycle.is_stop_waiting() && !run.has_retired() {
+            self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
+            return;
+        }
+        let saved = state_file::state_of(run).ok().and_then(|state| state_file::parse(&state.into()).ok());
+        let initial = InitialState {
+            saved: saved.unwrap_or_default(),
+            fault: None,
+            advertised: Some(run.advertised().ip()),
+            port: Some(run.bound.port()),
+            is_taken_back: true,
+        };
+        self.end(run.run_id);
+        let driver = Arc::clone(self);
+        run.runtime.spawn(async move {
+            if let Err(error) = driver.serve_until_asked(socket, Some(initial)).await {
+                tracing::error!(
+                    target: "phalanx::driver::upgrade",
+                    error = %OneLine(&error),
+                    advice = "restart the program",
+                    "cannot resume after a failed hand-over; the node is stopped"
+                );
+            }
+        });
+    }
+}

@@ -1,0 +1,50 @@
+//! Explains a member's status from the core, the connection and its history.
+
+use std::time::SystemTime;
+
+use super::link_history::LinkHistory;
+use crate::{
+    NodeId,
+    driver::{Explanation, running::Running},
+    net::ConnectionInfo,
+    util::sync::lock,
+};
+
+/// The most nodes for which the last close and dial error are remembered.
+const HISTORY_MAX: usize = 4_096;
+
+impl Running {
+    pub(in crate::driver) fn explain(&self, node: &NodeId) -> Option<Explanation> {
+        let (info, member) =
+            self.read(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
+        let link = self.transport().and_then(|transport| transport.link(node));
+        let end = lock(&self.history).get(node).cloned().unwrap_or_default();
+        let connection = link.map(|link| ConnectionInfo {
+            // The certificate may have been renewed since the handshake.
+            certificate_end: info.certificate_end.unwrap_or(link.certificate_end),
+            ..link
+        });
+        Some(Explanation {
+            node: info,
+            member,
+            connection,
+            last_close: end.close,
+            last_dial_error: end.dial_error,
+        })
+    }
+
+    pub(in crate::driver) fn remember(&self, node: &NodeId, change: impl FnOnce(&mut LinkHistory)) {
+        let mut history = lock(&self.history);
+        if history.len() >= HISTORY_MAX && !history.contains_key(node) {
+            history.pop_first();
+        }
+        change(history.entry(node.clone()).or_default());
+    }
+
+    /// The error and end time of the last unanswered dial, unless there was a connection since.
+    pub(in crate::driver) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
+        let history = lock(&self.history);
+        let end = history.get(node)?;
+        end.dial_error.clone().zip(end.unanswered_at)
+    }
+}

@@ -1,0 +1,121 @@
+//! Logs probes, cluster events and direct messages. Each gets a span, since span exporters drop events outside of one.
+//! Callers hold no lock.
+
+use std::time::Duration;
+
+use tracing::{Span, field::display};
+
+use crate::proto::output::OrderNews;
+use crate::{
+    ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, ReviewedOrder, SyncableState,
+    types::error::OneLine,
+};
+
+/// Logs a probe that has ended.
+pub(in crate::driver) fn probe(
+    node: &NodeId,
+    peer: &NodeId,
+    zone: Option<&str>,
+    probe: u64,
+    took: Duration,
+    outcome: ProbeOutcome,
+) {
+    let ms = took.as_secs_f64() * 1_000.0;
+    // The core reports a probe only at its end, so the span is short and `ms` has the duration.
+    tracing::debug_span!(target: "phalanx::membership", "probe", %node, %peer, zone, probe).in_scope(|| {
+        tracing::debug!(target: "phalanx::membership", %node, %peer, zone, probe, ?outcome, ms, "a probe has ended");
+    });
+}
+
+pub(in crate::driver) fn event(node: &NodeId, event: &ClusterEvent) {
+    // These have their own, more detailed log lines.
+    use EventKind::{ClusterHandedOver, ClusterStarted, ClusterStopped};
+
+    if matches!(event.kind, ClusterStarted | ClusterStopped | ClusterHandedOver) {
+        return;
+    }
+    let peer = event.node_id.as_ref().map(display);
+    let zone = match &event.data {
+        EventData::Member { info, .. } => info.zone.as_deref(),
+        EventData::Zone { zone, .. } => zone.as_deref(),
+        _ => None,
+    };
+    // The span is at `debug`, so that lines at `info` do not repeat its fields.
+    tracing::debug_span!(target: "phalanx::membership", "membership", %node, peer, zone).in_scope(|| {
+        tracing::info!(target: "phalanx::membership", %node, peer, zone, event = %OneLine(event), "cluster event");
+    });
+}
+
+pub(in crate::driver) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration, is_ahead: bool) {
+    let amount = match by.as_secs() / 60 {
+        minutes @ ..120 => format!("{minutes} minutes"),
+        minutes @ ..2_880 => format!("{} hours", (minutes + 30) / 60),
+        minutes => format!("{} days", (minutes + 720) / 1_440),
+    };
+    let fault = format!(
+        "the clock of {peer} was {amount} {} that of {node}",
+        if is_ahead { "ahead of" } else { "behind" }
+    );
+    tracing::warn!(
+        target: "phalanx::driver::log",
+        %node,
+        %peer,
+        fault,
+        advice = "set the clock of the node that all others name, and do not restart it first",
+        "the clocks of two nodes differ"
+    );
+}
+
+pub(in crate::driver) fn orders(node: &NodeId, news: &OrderNews) {
+    match news {
+        OrderNews::Adopted(ReviewedOrder { state_type, key, writer, deleted, .. }) => {
+            tracing::info!(
+                target: "phalanx::driver::log",
+                %node,
+                state_type,
+                key = %OneLine(key),
+                %writer,
+                deleted,
+                "an order was adopted"
+            );
+        }
+        OrderNews::Dropped(SyncableState { state_type, key, source_node: writer, .. }) => {
+            tracing::warn!(
+                target: "phalanx::driver::log",
+                %node,
+                %state_type,
+                key = %OneLine(key),
+                %writer,
+                advice = "its writer was revoked or had no grant; if you want the order, give it again at an operator",
+                "an order without a valid signer was dropped"
+            );
+        }
+        OrderNews::Withheld(peer) => {
+            tracing::warn!(
+                target: "phalanx::driver::log",
+                %node,
+                %peer,
+                advice = "if this node stays unsynced, check its clock; then start an operator, and run `phalanx roles` \
+                          there",
+                "a peer holds orders that this node must refuse, and does not count for its sync"
+            );
+        }
+    }
+}
+
+/// The span of a direct message, from sending to the reply.
+pub(in crate::driver) fn message(node: &NodeId, peer: &NodeInfo) -> Span {
+    let zone = peer.zone.as_deref();
+    let peer = &peer.node_id;
+    tracing::debug_span!(target: "phalanx::net", "message", %node, %peer, zone)
+}
+
+pub(in crate::driver) fn old_state(node: &NodeId, age: Duration) {
+    tracing::warn!(
+        target: "phalanx::driver::log",
+        %node,
+        hours = age.as_secs() / 3_600,
+        advice = "if other nodes have run since, stop this one and remove its state file before it reaches them",
+        "the restored state is older than deletions are remembered"
+    );
+}

@@ -1,0 +1,8 @@
+//! Describes a node to its operator: log lines, statistics, metrics and explanations.
+
+mod explain;
+pub(super) mod link_history;
+pub(super) mod log;
+#[cfg(feature = "metrics")]
+pub(super) mod metrics_report;
+mod stats;

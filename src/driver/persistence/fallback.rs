@@ -1,0 +1,43 @@
+//! Lets a node serve from saved or inherited state while no peer answers.
+//!
+//! The core stays unsynced: such a node must not found a cluster, nor confirm a drain for peers that it does not know.
+
+use std::sync::Weak;
+
+use tokio::time::sleep;
+
+use crate::driver::{
+    Driver, FIRST_ROUND, TableInput,
+    running::{Fallback, Running},
+};
+
+/// Falls back on the restored state once the node finds itself without a peer. Ends at the sync.
+pub(in crate::driver) async fn await_silence(run: Weak<Running>, fallback: Fallback) {
+    loop {
+        sleep(FIRST_ROUND).await;
+        let Some(run) = run.upgrade() else { return };
+        let Some((is_synced, alive)) = run.read(|core| (core.is_synced(), core.alive().len())) else {
+            return;
+        };
+        if is_synced {
+            return;
+        }
+        if alive <= 1 {
+            run.fallback.get_or_init(|| fallback);
+            tracing::info!(target: "phalanx::node", "no peer answers; the node has only its saved state");
+            let Some(driver) = run.driver() else { return };
+            driver.watchers.notify_tables(&TableInput::Members);
+            if fallback != Fallback::Saved {
+                run.settle_for_inherited(&driver);
+            }
+            return;
+        }
+    }
+}
+
+impl Driver {
+    /// The state that the running node has fallen back on, if any.
+    pub(crate) fn fallback(&self) -> Option<Fallback> {
+        self.run()?.fallback.get().copied()
+    }
+}

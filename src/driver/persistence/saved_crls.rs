@@ -1,0 +1,122 @@
+//! Saves the revocation lists that came from peers, so that a node does not trust a revoked one again after a restart.
+//!
+//! The file is `NODE.lists` beside the state file: a first line, then a MessagePack map. Each list is verified again when
+//! it is loaded, as if a peer had sent it.
+
+use std::{
+    io,
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Notify, task::spawn_blocking, time::timeout};
+
+use crate::{
+    Identity,
+    driver::{Driver, READ_MAX},
+    identity::ListOutcome,
+    util::{files, sync::lock},
+};
+
+const MAGIC: &[u8] = b"phalanx lists 1\n";
+
+/// Certificates and lists in DER.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct SavedLists {
+    /// The intermediate CAs that peers have shown. Their lists cannot be verified with the roots alone.
+    authorities: Vec<Bytes>,
+    lists: Vec<Bytes>,
+}
+
+/// The next contents of the file, until they are written.
+#[derive(Default)]
+pub(in crate::driver) struct UnsavedLists {
+    contents: Mutex<Option<Bytes>>,
+    changes: Arc<Notify>,
+}
+
+impl UnsavedLists {
+    /// Asks to save the lists of `identity` that the operator's identity lacks.
+    pub(in crate::driver) fn set(&self, identity: &Identity, given: Option<&Identity>) {
+        let given = given.map(Identity::lists).unwrap_or_default();
+        let lists = identity.lists().into_iter().filter(|list| !given.contains(list)).map(|list| list.der);
+        let authorities = identity.shown_authorities().iter().map(|der| Bytes::copy_from_slice(der));
+        let saved = SavedLists { authorities: authorities.collect(), lists: lists.collect() };
+        let encoded = rmp_serde::to_vec_named(&saved).expect("byte strings can be encoded");
+        *lock(&self.contents) = Some([MAGIC, &encoded].concat().into());
+        self.changes.notify_one();
+    }
+
+    pub(in crate::driver) fn changes(&self) -> Arc<Notify> {
+        Arc::clone(&self.changes)
+    }
+
+    pub(in crate::driver) fn is_empty(&self) -> bool {
+        lock(&self.contents).is_none()
+    }
+
+    /// Passes unsaved contents to `write`, and keeps them if that fails.
+    pub(in crate::driver) fn save(&self, write: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let Some(contents) = lock(&self.contents).take() else { return Ok(()) };
+        let written = write(&contents);
+        if written.is_err() {
+            lock(&self.contents).get_or_insert(contents); // unless newer contents have come meanwhile
+        }
+        written
+    }
+}
+
+fn read(path: &Path) -> io::Result<SavedLists> {
+    if !path.is_file() {
+        return Ok(SavedLists::default());
+    }
+    let bytes = files::read(path)?;
+    let saved = bytes.strip_prefix(MAGIC).and_then(|encoded| rmp_serde::from_slice(encoded).ok());
+    saved.ok_or_else(|| io::Error::other("it is damaged"))
+}
+
+impl SavedLists {
+    /// Returns `identity` with the lists that are newer than its own, if there are any.
+    fn added_to(self, identity: &Identity) -> Option<Identity> {
+        let mut authorities: Vec<_> = self.authorities.into_iter().map(|der| Vec::from(der).into()).collect();
+        authorities.retain(|der| !identity.shown_authorities().contains(der));
+        let mut identity = identity.with_authorities(authorities);
+        let mut is_newer = false;
+        for list in &self.lists {
+            if let ListOutcome::News(newer) = identity.with_list_of_peer(list, &[]) {
+                identity = *newer;
+                is_newer = true;
+            }
+        }
+        is_newer.then_some(identity)
+    }
+}
+
+impl Driver {
+    /// Puts the saved lists in force. Call before the node accepts connections.
+    pub(in crate::driver) async fn restore_lists(self: &Arc<Self>) {
+        let Some((file, identity)) = self.state_file().zip(self.identity()) else { return };
+        let path = file.lists_path();
+        let reading = spawn_blocking(move || read(&path).map(|saved| saved.added_to(&identity)));
+        let read = match timeout(READ_MAX, reading).await {
+            Ok(read) => read.unwrap_or_else(|error| Err(io::Error::other(error))),
+            Err(_) => Err(io::Error::other(format!("it was not read within {READ_MAX:?}"))),
+        };
+        match read {
+            Ok(None) => {}
+            Ok(Some(with_lists)) => self.take_saved_lists(&with_lists),
+            Err(error) => {
+                let fault = format!("{}: {error}", file.lists_path().display());
+                tracing::warn!(
+                    target: "phalanx::driver::saved_lists",
+                    fault,
+                    advice = "check the permissions of the file in state-dir",
+                    "cannot use the saved revocation lists; peers will send them again"
+                );
+            }
+        }
+    }
+}

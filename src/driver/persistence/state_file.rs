@@ -1,0 +1,416 @@
+//! The state file: a node's peers, epoch and version clock and, with `persist-state`, its records. It is replaced
+//! atomically and read once per start. Faults are reported, and the node runs without it. A file that could not be read
+//! is never replaced.
+
+mod format;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fmt::Display,
+    fs,
+    io::{self, BufWriter, Write},
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, TryLockError, Weak, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use tokio::{task::spawn_blocking, time::timeout};
+
+use self::format::{Basis, StateSummary, StateWriter};
+pub(in crate::driver) use self::format::{SavedState, parse};
+use crate::{
+    EventData, EventKind, NodeId,
+    driver::{
+        Driver, core_clock,
+        running::{Fallback, Running},
+    },
+    proto::{
+        self, Now, Protocol,
+        snapshot::{Refused, Slice, Written},
+    },
+    util::{
+        clock,
+        files::{self, Replacement},
+        sync::lock,
+    },
+};
+
+/// The most damaged files that are kept besides the latest.
+const SET_ASIDE_MAX: u32 = 9;
+/// How often the file is written, if anything has changed.
+const EVERY: Duration = Duration::from_secs(10);
+/// The pause after a write is at least this many times its duration.
+const PAUSE_FACTOR: u32 = 30;
+/// How often the file is written when only its ages have changed.
+const REFRESH: Duration = Duration::from_secs(3_600);
+/// The file is also written when the wall clock has been set by this much: its date would misstate the downtime.
+const CLOCK_STEP: Duration = Duration::from_secs(10);
+
+/// The state that a run starts from: read from disk, or handed over by another process.
+#[derive(Default)]
+pub(in crate::driver) struct InitialState {
+    pub(in crate::driver) saved: SavedState,
+    pub(in crate::driver) fault: Option<ReadFault>,
+    pub(in crate::driver) advertised: Option<IpAddr>,
+    /// The port of the previous process.
+    pub(in crate::driver) port: Option<u16>,
+    /// This process resumes the node after a failed hand-over.
+    pub(in crate::driver) is_taken_back: bool,
+}
+
+/// The reason why a node starts without its state file.
+#[derive(Debug)]
+pub(in crate::driver) enum ReadFault {
+    /// The file is still in its place, and may be the only copy of the records.
+    Kept(String),
+    SetAside(String),
+}
+
+/// The location and mode of a node's state file.
+#[derive(Clone, Debug)]
+pub(in crate::driver) struct StateFile {
+    path: PathBuf,
+    with_records: bool,
+    writing: Arc<Mutex<()>>,
+}
+
+impl StateFile {
+    pub(in crate::driver) fn of(
+        dir: &Path,
+        node: &NodeId,
+        with_records: bool,
+        writing: &Arc<Mutex<()>>,
+    ) -> Self {
+        Self { path: dir.join(format!("{node}.state")), with_records, writing: Arc::clone(writing) }
+    }
+
+    /// Returns the saved state, or an empty one and the fault. A damaged or foreign file is renamed.
+    pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<ReadFault>) {
+        let path = &self.path;
+        let read = match fs::metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return (SavedState::default(), None),
+            Ok(metadata) if !metadata.is_file() => Err(io::Error::other("it is not a regular file")),
+            _ => files::read(path),
+        };
+        let fault = match read.map(|bytes| parse(&bytes.into())) {
+            Err(error) => self.kept(&error),
+            Ok(Ok(saved)) if saved.summary.cluster == cluster => return (saved, None),
+            Ok(Ok(saved)) => self.set_aside(&format!("it belongs to cluster {:?}", saved.summary.cluster)),
+            Ok(Err(fault)) => self.set_aside(fault),
+        };
+        (SavedState::default(), Some(fault))
+    }
+
+    pub(in crate::driver) fn kept(&self, cause: &dyn Display) -> ReadFault {
+        let remedy = "make it readable and restart the node, or remove it";
+        ReadFault::Kept(format!(
+            "{}: {cause}; it is kept, and nothing is saved: {remedy}",
+            self.path.display()
+        ))
+    }
+
+    /// Renames the file to `NODE.damaged`. An earlier file of that name gets a number.
+    fn set_aside(&self, fault: &str) -> ReadFault {
+        let aside = self.path.with_extension("damaged");
+        if aside.exists() {
+            let mut numbered =
+                (1..=SET_ASIDE_MAX).map(|number| self.path.with_extension(format!("damaged-{number}")));
+            if let Some(free) = numbered.find(|path| !path.exists()) {
+                let _ = files::rename(&aside, &free);
+            }
+        }
+        match files::rename(&self.path, &aside) {
+            Ok(()) => ReadFault::SetAside(format!(
+                "{}: {fault}; it is now {}",
+                self.path.display(),
+                aside.display()
+            )),
+            Err(error) => self.kept(&format_args!("{fault}, and cannot be renamed: {error}")),
+        }
+    }
+
+    /// The fault if the file cannot be opened. A process that was handed its state has not read it.
+    pub(in crate::driver) fn check_access(&self) -> Option<ReadFault> {
+        if !self.path.is_file() {
+            return None;
+        }
+        let error = files::open(&self.path).err()?;
+        Some(self.kept(&error))
+    }
+
+    /// The file of the revocation lists from peers.
+    pub(super) fn lists_path(&self) -> PathBuf {
+        self.path.with_extension("lists")
+    }
+
+    pub(in crate::driver) fn fault(&self, error: &io::Error) -> String {
+        format!("{} cannot be written: {error}; it is tried again", self.path.display())
+    }
+
+    fn write(&self, run: &Running) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
+        let lists = run
+            .saving
+            .lists
+            .save(|bytes| replace(&self.lists_path(), |mut out| out.write_all(bytes).map(|()| out)));
+        if run.saving.is_unread.load(SeqCst) {
+            if !matches!(self.path.try_exists(), Ok(false)) {
+                return lists;
+            }
+            run.saving.is_unread.store(false, SeqCst);
+        }
+        replace(&self.path, |out| write_to(out, run, self.with_records))?;
+        lists
+    }
+}
+
+/// Replaces a file durably with the bytes that `fill` writes.
+fn replace(
+    path: &Path,
+    fill: impl FnOnce(BufWriter<Replacement>) -> io::Result<BufWriter<Replacement>>,
+) -> io::Result<()> {
+    let draft = fill(BufWriter::new(Replacement::of(path, 0o600)?))?.into_inner()?;
+    files::sync_name(&draft.publish()?)
+}
+
+#[cfg(unix)]
+pub(in crate::driver) fn state_of(run: &Running) -> io::Result<Vec<u8>> {
+    run.note_peers();
+    loop {
+        match write_to(Vec::new(), run, true) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            written => return written,
+        }
+    }
+}
+
+fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W> {
+    let over = || io::Error::other("the node has stopped");
+    let mut out = StateWriter::new(out)?;
+    let written_ms = proto::time::wall_ms(clock::wall_now());
+    let basis = if with_records { run.basis() } else { Basis::Synced };
+    let types = if with_records { run.read(Protocol::kept_types).ok_or_else(over)? } else { vec![] };
+    for of in types {
+        let mut written = Written::default();
+        loop {
+            run.give_way();
+            let slice = run.step(|protocol, now| protocol.snapshot_slice(&of, &mut written, now));
+            match slice.ok_or_else(over)? {
+                Slice::Some(slice) => out.slice(&slice)?,
+                Slice::Last(slice) => {
+                    out.slice(&slice)?;
+                    break;
+                }
+                Slice::Void => return Err(io::ErrorKind::Interrupted.into()),
+            }
+        }
+    }
+    if with_records {
+        out.slice(&run.step(|protocol, now| protocol.closing_slice(now)).ok_or_else(over)?)?;
+    }
+    // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid file.
+    let (epoch, clock) = run.read(Protocol::epoch_and_clock).ok_or_else(over)?;
+    let seen = |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
+    let peers = run.peers.all().into_iter().map(|(peer, absence)| (peer, seen(absence))).collect();
+    out.finish(&StateSummary { cluster: run.cluster.clone(), epoch, clock, written_ms, peers }, basis)
+}
+
+impl SavedState {
+    pub(in crate::driver) fn is_empty(&self) -> bool {
+        self.slices.is_empty() && self.summary.peers.is_empty()
+    }
+
+    /// The use of this state while no peer answers; `None` if it has no records, or only a part of the cluster's.
+    pub(in crate::driver) fn fallback(&self, is_inherited: bool) -> Option<Fallback> {
+        match self.basis {
+            _ if self.slices.is_empty() => None,
+            Basis::Partial => None,
+            Basis::Synced if is_inherited && self.summary.peers.is_empty() => Some(Fallback::Latest),
+            Basis::Synced | Basis::Restored if is_inherited => Some(Fallback::Inherited),
+            Basis::Synced | Basis::Restored => Some(Fallback::Saved),
+        }
+    }
+
+    pub(in crate::driver) fn restore(&self, run: &Running) {
+        let written_ms = self.summary.written_ms;
+        let mut refused = Refused::default();
+        for slice in &self.slices {
+            run.give_way();
+            let taken = run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
+            if let Some(Err(fault)) = taken {
+                tracing::warn!(
+                    target: "phalanx::driver::state_file",
+                    fault = fault.0,
+                    advice = "nothing is lost, since peers supply that part",
+                    "a part of the state file was written by another version"
+                );
+            }
+        }
+    }
+}
+
+impl Running {
+    /// Adopts an earlier process's peers. This node's downtime does not count towards forgetting them.
+    pub(in crate::driver) fn expect_peers(&self, summary: &StateSummary) {
+        let absence = |seen| Duration::from_millis(summary.written_ms.saturating_sub(seen));
+        self.peers.adopt(summary.peers.iter().map(|(peer, seen)| (*peer, absence(*seen))));
+    }
+
+    /// Remembers the current peers for the next run, and forgets those that left: they have no state to offer.
+    pub(in crate::driver) fn note_peers(&self) {
+        let Some((peers, left)) = self.read(|core| (core.peer_addresses(), core.left_addresses())) else {
+            return;
+        };
+        self.peers.remove(|peer| left.contains(peer));
+        self.peers.see(&peers, self.run_id, self.uptime());
+    }
+
+    fn basis(&self) -> Basis {
+        if self.read(Protocol::is_synced) == Some(true) {
+            Basis::Synced
+        } else if self.saving.was_whole.load(SeqCst) {
+            Basis::Restored
+        } else {
+            Basis::Partial
+        }
+    }
+
+    fn uptime(&self) -> Duration {
+        self.clock.now().time.since(proto::Time::ZERO)
+    }
+}
+
+/// Writes the file whenever something has changed, until the run ends.
+pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>) {
+    let mut written = None;
+    let mut reported = false;
+    let mut wait = Duration::ZERO;
+    let Some((new_lists, mut looked)) =
+        run.upgrade().map(|run| (run.saving.lists.changes(), run.clock.now()))
+    else {
+        return;
+    };
+    loop {
+        let _ = timeout(wait, new_lists.notified()).await;
+        let Some(alive) = run.upgrade() else { return };
+        let Some(file) = driver.upgrade().and_then(|driver| driver.state_file()) else { return };
+        alive.note_peers();
+        let Some(hashes) = alive.read(Protocol::hashes) else { return };
+        wait = EVERY;
+        let now = alive.clock.now();
+        if is_clock_set(looked, now) {
+            alive.step(Protocol::handle_clock_step);
+        }
+        looked = now;
+        let contents = (hashes.0, file.with_records.then(|| (hashes.1, alive.basis())));
+        let is_saved = written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
+        let has_fault = alive.saving.is_unread.load(SeqCst) || lock(&alive.saving.fault).is_some();
+        if is_saved && alive.saving.lists.is_empty() && !has_fault {
+            continue;
+        }
+        let begun = clock::monotonic();
+        let result = write(alive, file.clone()).await;
+        wait = EVERY.max(begun.elapsed() * PAUSE_FACTOR);
+        match result {
+            Ok(()) => {
+                written = Some((contents, now));
+                reported = false;
+            }
+            Err(error) if reported || error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => {
+                reported = true;
+                if let Some(driver) = driver.upgrade() {
+                    driver.report_state_file_fault(file.fault(&error));
+                }
+            }
+        }
+    }
+}
+
+/// Whether the ages and the date in a file need a refresh.
+fn is_outdated(written: Now, now: Now) -> bool {
+    now.time.since(written.time) >= REFRESH || is_clock_set(written, now)
+}
+
+fn is_clock_set(before: Now, now: Now) -> bool {
+    let wall = |of: Now| Duration::from_millis(of.wall_ms);
+    // On paused time the two clocks always differ.
+    core_clock::paused().is_none()
+        && (wall(before) + now.time.since(before.time)).abs_diff(wall(now)) >= CLOCK_STEP
+}
+
+/// Writes the file on the blocking pool.
+pub(in crate::driver) async fn write(run: Arc<Running>, file: StateFile) -> io::Result<()> {
+    let writing = move || {
+        let written = file.write(&run);
+        if !is_interrupted(&written) {
+            *lock(&run.saving.fault) = written
+                .as_ref()
+                .err()
+                .map(|error| format!("{} cannot be written: {error}", file.path.display()));
+        }
+        written
+    };
+    spawn_blocking(writing).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+}
+
+/// Whether the records have changed in a way that calls for another write.
+fn is_interrupted(written: &io::Result<()>) -> bool {
+    written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
+}
+
+/// Waits for a write in progress; `None` if it takes longer than `limit`.
+pub(in crate::driver) fn lock_within(writing: &Mutex<()>, limit: Duration) -> Option<MutexGuard<'_, ()>> {
+    let begun = clock::monotonic();
+    loop {
+        match writing.try_lock() {
+            Ok(writing) => return Some(writing),
+            Err(TryLockError::Poisoned(writing)) => return Some(writing.into_inner()),
+            Err(TryLockError::WouldBlock) if begun.elapsed() >= limit => return None,
+            Err(TryLockError::WouldBlock) => std::thread::park_timeout(Duration::from_millis(1)),
+        }
+    }
+}
+
+impl Driver {
+    pub(in crate::driver) async fn initial_state(&self) -> InitialState {
+        let (saved, fault) = self.read_state_file().await;
+        InitialState { saved, fault, advertised: self.advertised_ip().await, ..InitialState::default() }
+    }
+
+    /// With `persist-state`, writes the records to the disk now, and fails with the reason if they are not there.
+    #[cfg(feature = "control")]
+    pub(crate) async fn save(&self) -> Result<(), String> {
+        let Some(file) = self.state_file().filter(|file| file.with_records) else { return Ok(()) };
+        // A file that is written before the old one is loaded would lack its records.
+        let run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
+        let run = run.ok_or("the node does not run")?;
+        while is_interrupted(&write(Arc::clone(&run), file.clone()).await) {}
+        self.save_fault().map_or(Ok(()), Err)
+    }
+
+    /// With `persist-state`, the reason why a restart would lose records.
+    #[cfg(feature = "control")]
+    pub(crate) fn save_fault(&self) -> Option<String> {
+        let file = self.state_file().filter(|file| file.with_records)?;
+        let run = self.run()?;
+        if run.saving.is_unread.load(SeqCst) {
+            return Some(format!("{} could not be read, and so is not replaced", file.path.display()));
+        }
+        lock(&run.saving.fault).clone()
+    }
+
+    pub(in crate::driver) fn report_state_file_fault(&self, fault: String) {
+        tracing::warn!(
+            target: "phalanx::driver::state_file",
+            fault,
+            advice = "check the free space and the permissions of state-dir; an unreadable file is kept until you remove \
+                      it or restart the node",
+            "cannot use the state file"
+        );
+        self.publish_own(EventKind::StateFileFault, EventData::Reason(fault));
+    }
+}

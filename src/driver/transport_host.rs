@@ -1,0 +1,267 @@
+//! Adapts the transport's callbacks to inputs of the core.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, Weak, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    Error, NodeId,
+    driver::{CloseInfo, delivery::direct, running::Running},
+    net::{Closed, ConnectionInfo, HostWork, Reply, Taker, TransportHost, Way},
+    proto::{Now, Protocol, SignedRecords, VerifiedSignatures},
+    types::error::OneLine,
+    util::{clock, sync::lock},
+    wire::{
+        CloseCode, Judgement, StreamEvent, StreamId,
+        hello::{Introduction, VERSION_MAX, VERSION_MIN},
+    },
+};
+
+/// A packet of this length is a step of a long job. A shorter one is not worth a wait for another thread to wake up.
+const BULK_FROM: usize = 2 * 1024;
+
+/// The transport's reference to the run; weak, because the run owns the transport.
+struct RunHost(Mutex<Option<Weak<Running>>>);
+
+/// Opens a run with a host that refers to it.
+pub(super) fn attach(
+    open: impl FnOnce(Arc<dyn TransportHost>) -> Result<Arc<Running>, Error>,
+) -> Result<Arc<Running>, Error> {
+    let host = Arc::new(RunHost(Mutex::new(None)));
+    // Peers that connect before the run exists wait at this lock.
+    let mut slot = lock(&host.0);
+    let run = open(Arc::clone(&host) as _)?;
+    *slot = Some(Arc::downgrade(&run));
+    Ok(run)
+}
+
+impl RunHost {
+    fn run(&self) -> Option<Arc<Running>> {
+        let run = lock(&self.0).as_ref().and_then(Weak::upgrade);
+        run.filter(|run| !run.has_retired())
+    }
+
+    /// Verifies the signatures in a peer's packet, and then has `input` pass the packet to the core. Returns the number
+    /// of records in it.
+    async fn receive(
+        &self,
+        way: &'static str,
+        from: &NodeId,
+        packet: &Bytes,
+        input: impl FnOnce(&mut Protocol, Now),
+    ) -> u64 {
+        let Some(run) = self.run() else { return 0 };
+        let mut verified = verify_unlocked(&run, from, packet).await;
+        if packet.len() >= BULK_FROM {
+            run.give_way();
+        }
+        if run.has_retired() {
+            return 0;
+        }
+        let taken = run.take(way, |protocol, now| verified.lend(protocol, |protocol| input(protocol, now)));
+        run.turn.yield_if_over().await;
+        taken
+    }
+}
+
+/// Verifies the signatures of a packet's new records, up to the first forgery, without the core's lock.
+pub(super) async fn verify_unlocked(run: &Running, from: &NodeId, packet: &Bytes) -> VerifiedSignatures {
+    let mut verified = VerifiedSignatures::default();
+    if run.signs_nothing {
+        return verified;
+    }
+    let Some(records) = SignedRecords::find(packet) else { return verified };
+    let checks = run.step(|protocol, now| records.select(protocol, from, now));
+    for check in checks.unwrap_or_default() {
+        run.turn.yield_if_over().await;
+        run.turn.note_verification();
+        if !verified.verify(&*run.crypto, &run.cluster, check) {
+            break;
+        }
+    }
+    verified
+}
+
+impl TransportHost for RunHost {
+    fn before_hello(&self, remote: SocketAddr) {
+        if let Some(run) = self.run() {
+            run.prepare_address_for(remote);
+        }
+    }
+
+    fn introduce(&self, peer: Option<&NodeId>) -> Introduction {
+        // The transport briefly outlives its run. No peer admits this introduction.
+        let Some(run) = self.run() else { return bare_introduction("", NodeId::random(), 0) };
+        // A stopping node's socket closes before a peer can act on the fallback.
+        run.read(|protocol| protocol.introduction(peer))
+            .unwrap_or_else(|| bare_introduction(&run.cluster, run.node_id.clone(), run.epoch))
+    }
+
+    fn judge(&self, peer: &Introduction) -> Judgement {
+        let Some(run) = self.run() else {
+            // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is gone.
+            return Judgement::Refuse(CloseCode::RESTARTING, "another process has this node".into());
+        };
+        if run.read(Protocol::has_signed_claim) == Some(false) {
+            return Judgement::Refuse(CloseCode::RESTARTING, "this node waits for its signing key".into());
+        }
+        let now = run.clock.now();
+        run.read(|protocol| protocol.judge(peer, now))
+            .unwrap_or_else(|| Judgement::Refuse(CloseCode::LEFT, "this node is stopping".into()))
+    }
+
+    fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
+        if let Some(run) = self.run() {
+            run.remember(peer, |end| {
+                end.dial_error = None;
+                end.unanswered_at = None;
+            });
+            run.is_connected.send_replace(true);
+            run.step(|protocol, now| {
+                let from = (!link.dialled).then_some(link.remote);
+                protocol.handle_connected(peer, &introduction, from, link.rtt, now);
+            });
+            run.note_peer_at(link.remote);
+        }
+    }
+
+    fn disconnected(&self, peer: &NodeId, closed: &Closed) {
+        if let Some(run) = self.run() {
+            let close = CloseInfo {
+                code: closed.cause.number(),
+                name: closed.cause.name(),
+                reason: closed.reason.clone(),
+                by_peer: closed.by_peer,
+                at: clock::wall_now(),
+            };
+            run.remember(peer, |end| end.close = Some(close));
+            #[cfg(feature = "authority")]
+            if closed.by_peer {
+                run.note_refusal(closed.cause.number());
+            }
+            run.step(|protocol, now| {
+                protocol.handle_disconnected(peer, closed.cause.code(), closed.by_peer, now);
+            });
+        }
+    }
+
+    fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error) {
+        if let Some(run) = self.run() {
+            tracing::debug!(
+                target: "phalanx::driver::host",
+                %peer,
+                %address,
+                error = %OneLine(why),
+                "dialling failed"
+            );
+            run.remember(peer, |end| {
+                end.dial_error = Some(why.to_string());
+                end.unanswered_at = matches!(why, Error::Unreachable { .. }).then(clock::wall_now);
+            });
+            run.note_unreachable(peer);
+            let refused = match why {
+                Error::Refused { code, .. } => Some(CloseCode(*code)),
+                _ => None,
+            };
+            #[cfg(feature = "authority")]
+            if let Some(CloseCode(code)) = refused {
+                run.note_refusal(code);
+            }
+            run.step(|protocol, now| protocol.handle_dial_failed(peer, refused, now));
+        }
+    }
+
+    fn round_trip(&self, peer: &NodeId, least: Duration) {
+        if let Some(run) = self.run() {
+            run.step(|protocol, _| protocol.handle_round_trip(peer, least));
+        }
+    }
+
+    fn port_probed(&self, peer: &NodeId, probe: u64, is_open: bool) {
+        if let Some(run) = self.run() {
+            run.step(|protocol, now| protocol.handle_port(peer, probe, is_open, now));
+        }
+    }
+
+    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, way: Way) -> HostWork<'a, usize> {
+        Box::pin(async move {
+            let input = |protocol: &mut Protocol, now| match way {
+                Way::Datagram => protocol.handle_datagram(from, &bytes, now),
+                Way::Stream => protocol.handle_message(from, &bytes, now),
+            };
+            let taken = self.receive("message", from, &bytes, input).await;
+            usize::try_from(taken).unwrap_or(usize::MAX)
+        })
+    }
+
+    fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> HostWork<'a, ()> {
+        Box::pin(async move {
+            let event = StreamEvent::Frame(bytes.clone());
+            let input = |protocol: &mut Protocol, now| protocol.handle_stream(peer, stream, event, now);
+            self.receive("exchange", peer, &bytes, input).await;
+        })
+    }
+
+    fn part_of_message(&self, from: &NodeId) {
+        if let Some(run) = self.run() {
+            run.step(|protocol, now| protocol.handle_part_of_message(from, now));
+        }
+    }
+
+    fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent) {
+        if let Some(run) = self.run() {
+            run.give_way(); // each frame that is sent has the core build the next
+            run.take("exchange", |protocol, now| protocol.handle_stream(peer, stream, event, now));
+        }
+    }
+
+    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
+        let Some(driver) = self.run().and_then(|run| run.driver()) else { return Err(direct::no_handler()) };
+        driver.channels.offer(peer, head, size)
+    }
+
+    fn stream_id(&self) -> StreamId {
+        // Without a run the id is never used.
+        let Some(run) = self.run() else { return StreamId(0) };
+        StreamId(run.last_stream.fetch_add(2, Relaxed) + 2)
+    }
+
+    fn conflict(&self, node: &NodeId, reason: &str) {
+        let Some(run) = self.run() else { return };
+        let is_new = run.step(|protocol, now| protocol.meet_conflict(node, reason, now));
+        if is_new == Some(true) {
+            tracing::warn!(
+                target: "phalanx::driver::host",
+                %node,
+                reason,
+                advice = "stop one; if you started only one, revoke its certificate",
+                "two live processes have one node id"
+            );
+        }
+    }
+
+    #[cfg(feature = "metrics")]
+    fn handshake(&self, dialled: bool, result: &'static str, took: Duration) {
+        if let Some(run) = self.run() {
+            run.meter.handshake(dialled, result, took);
+        }
+    }
+}
+
+fn bare_introduction(cluster: &str, node_id: NodeId, epoch: u64) -> Introduction {
+    Introduction {
+        versions: (VERSION_MIN, VERSION_MAX),
+        cluster: cluster.into(),
+        node_id,
+        epoch,
+        incarnation: 0,
+        zone: None,
+        listen: None,
+        your_epoch: 0,
+        core: Bytes::new(),
+    }
+}
