@@ -18,47 +18,12 @@
 //! Only the program's user and root may connect, unless [`Control::with_readers`] admits a group for reading.
 //! `docs/control-socket.md` in the repository describes the protocol.
 
-mod access;
-mod answer;
-#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
-mod answers;
-mod apply;
-mod backends;
-mod balancers;
-mod certificates;
-mod client;
-#[allow(missing_docs, reason = "docs/backends.md describes the declarations")]
-mod declared;
-mod drains;
-mod entries;
-#[allow(missing_docs, reason = "docs/control-socket.md describes the events")]
-mod events;
-mod floor;
-mod history;
-mod journal;
-#[doc(hidden)]
-pub mod json;
-mod latency;
-mod limits;
-#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
-mod node_answers;
-mod open;
-mod path_lock;
-mod plan;
-#[doc(hidden)]
-pub mod protocol;
-mod readiness;
-mod refusal;
-mod roles;
-mod roll;
-mod rows;
-mod servers;
-mod signer;
-mod socket;
+mod handlers;
+mod messages;
+mod selection;
+mod server;
 mod sources;
-mod summary;
-mod targets;
-mod watching;
+mod status;
 
 use std::{
     fmt,
@@ -76,17 +41,18 @@ use tokio::{
 };
 
 use self::{
-    answers::{BackendList, BalancerList, BalancerRow, LimitList, Summary},
-    balancers::PoolCache,
-    events::EventRow,
-    history::History,
-    journal::Journal,
-    node_answers::LatencyRow,
-    open::OpenCache,
+    handlers::balancers::PoolCache,
+    messages::{
+        answers::{BackendList, BalancerList, BalancerRow, LimitList, Summary},
+        events::EventRow,
+        node_answers::LatencyRow,
+    },
+    status::{balancer_reports::OpenCache, history::History, journal::Journal},
 };
 #[doc(hidden)]
 pub use self::{
-    socket::ControlSocket,
+    messages::{json, protocol},
+    server::socket::ControlSocket,
     sources::{SourceFollower, SourceSeat},
 };
 use crate::{
@@ -281,9 +247,9 @@ impl Control {
         let serving = service.clone();
         let task = tokio::spawn(async move {
             tokio::join!(
-                latency::measure(&serving),
-                journal::keep(&serving),
-                balancers::share(&serving),
+                status::latency::measure(&serving),
+                status::journal::keep(&serving),
+                handlers::balancers::share(&serving),
                 socket.serve(&serving)
             );
         });
@@ -416,7 +382,7 @@ impl Service {
     /// Replication latency per writer.
     #[must_use]
     pub fn latencies(&self) -> Vec<LatencyRow> {
-        latency::rows(self.cluster().driver().arrivals().samples())
+        status::latency::rows(self.cluster().driver().arrivals().samples())
     }
 
     /// Returns the total number of events, and the retained events that follow the first `place`.
@@ -428,25 +394,25 @@ impl Service {
     /// The one-line health summary.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        summary::of(self.cluster(), self.shared.control.fleet.as_ref())
+        status::summary::of(self.cluster(), self.shared.control.fleet.as_ref())
     }
 
     /// The rules of rate limits, and the keys that are being denied.
     #[must_use]
     pub fn limits(&self) -> LimitList {
-        limits::all(self).unwrap_or_default()
+        handlers::limits::all(self).unwrap_or_default()
     }
 
     /// All backends, with the open connections at each balancer.
     pub async fn backends(&self) -> BackendList {
-        rows::all(self, None).await.unwrap_or_default()
+        status::backend_rows::all(self, None).await.unwrap_or_default()
     }
 
     /// The balancers of all agents, as their records describe them. Asks no other node.
     #[must_use]
     pub fn known_balancers(&self) -> Vec<BalancerRow> {
         self.fleet()
-            .map(|fleet| balancers::rows(&BalancerRecords::of(self.cluster(), fleet)))
+            .map(|fleet| handlers::balancers::rows(&BalancerRecords::of(self.cluster(), fleet)))
             .unwrap_or_default()
     }
 
@@ -454,11 +420,11 @@ impl Service {
     #[must_use]
     pub fn left_by_rolls(&self) -> Vec<String> {
         let Ok(fleet) = self.fleet() else { return Vec::new() };
-        roll::left_drained(self.cluster(), fleet).into_keys().collect()
+        handlers::roll::left_drained(self.cluster(), fleet).into_keys().collect()
     }
 
     /// The balancers of all nodes.
     pub async fn balancers(&self) -> BalancerList {
-        balancers::list(self).await.unwrap_or_default()
+        handlers::balancers::list(self).await.unwrap_or_default()
     }
 }

@@ -11,7 +11,7 @@ const HIDDEN: [&str; 6] = [
     "src/dev/bench",
     "src/dev/fuzzing/",
     "src/dev/sim/",
-    "src/control/protocol.rs",
+    "src/control/messages/protocol.rs",
     "src/types/built_in.rs",
 ];
 

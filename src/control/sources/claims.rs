@@ -16,8 +16,10 @@ use crate::{
     Cluster, NodeId, Options, Roles, RolesStatus,
     control::{
         Service,
-        answers::{SourceList, SourceRow, SourceState},
-        protocol::{BACKENDS, DRAINS},
+        messages::{
+            answers::{SourceList, SourceRow, SourceState},
+            protocol::{BACKENDS, DRAINS},
+        },
     },
     types::built_in::BuiltIn,
     util::clock,

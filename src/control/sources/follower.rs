@@ -16,9 +16,9 @@ use crate::{
     Error, StateType,
     control::{
         Service,
-        declared::DeclaredBackend,
-        journal::{OrderLine, drain_key},
-        plan,
+        handlers::list_plan,
+        messages::declarations::DeclaredBackend,
+        status::journal::{OrderLine, drain_key},
     },
     lb::{
         BackendState, Drain, DrainState, Fleet,
@@ -120,10 +120,10 @@ impl SourceFollower {
         let mut foreign = Vec::new();
         for backend in found {
             let old = fleet.backends().listing(&backend.name);
-            if old.owner != self.owner && plan::is_declared(&old) {
+            if old.owner != self.owner && list_plan::is_declared(&old) {
                 foreign.push(backend.name.clone());
             } else {
-                writes.extend(plan::declare(fleet, &backend.name, old, backend.entry(), &self.owner));
+                writes.extend(list_plan::declare(fleet, &backend.name, old, backend.entry(), &self.owner));
             }
         }
         self.note("listed by hand, by a file or by another source, and left alone", &foreign);
@@ -131,7 +131,7 @@ impl SourceFollower {
             self.troubles.push(fault);
             return Ok(None);
         }
-        plan::commit(&self.service, fleet, &writes, &self.author)?;
+        list_plan::commit(&self.service, fleet, &writes, &self.author)?;
         Ok(Some(!writes.is_empty()))
     }
 
@@ -182,9 +182,9 @@ impl SourceFollower {
                     "a source removes a backend whose drain has not ended within drain-timeout"
                 );
             }
-            writes.push(plan::withdraw(name, fleet.backends().listing(name)));
+            writes.push(list_plan::withdraw(name, fleet.backends().listing(name)));
         }
-        plan::commit(&self.service, fleet, &writes, &self.author)
+        list_plan::commit(&self.service, fleet, &writes, &self.author)
     }
 
     /// Drains these backends, unless no working one would remain. Without a floor, an empty answer may empty the pool.

@@ -1,0 +1,357 @@
+//! Handlers for `export` and `apply`. Every check of `apply` precedes its first write.
+
+use std::{collections::BTreeSet, io, time::Duration};
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::{floor, limits, list_plan};
+use crate::{
+    control::{
+        POLL, Service,
+        messages::{
+            declarations::{
+                AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend, DeclaredMistake,
+                DeclaredRule, KeyFault, RULES_MAX,
+            },
+            node_answers::EmptyAnswer,
+            protocol::{BACKENDS, LIMIT_RULES},
+            refusal::{Refusal, sent},
+        },
+        server::connection::{ControlClient, item},
+        sources,
+        status::journal::OrderLine,
+    },
+    lb::{
+        Backend, Fleet, LimitRule,
+        backends::{EntryField, EntryOwner, EntryWrite, Listing},
+        fleet::{FloorAnswers, PoolChange},
+        typed_limits,
+    },
+    util::shown,
+};
+
+/// The first node of a cluster is synced three seconds after its start.
+const SYNC_WITHIN: Duration = Duration::from_secs(5);
+/// The most parts of one request. They bound the memory that a client can hold.
+const PARTS_MAX: usize = 64;
+/// The backends in one item of an export.
+const ITEM_LEN: usize = 250;
+
+/// A rule to set, or `None` to remove it.
+type RuleWrite = (String, Option<LimitRule>);
+
+/// An item of an export, which commands read as a `DeclaredList`.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum ExportItem<'a> {
+    Backends(&'a [DeclaredBackend]),
+    Limits(&'a [DeclaredRule]),
+}
+
+/// Sends the backends that no source keeps, and all rules.
+pub(super) async fn export(
+    service: &Service,
+    client: &mut ControlClient,
+) -> io::Result<Result<Value, Refusal>> {
+    let fleet = match synced_fleet(service).await {
+        Ok(fleet) => fleet,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let backends =
+        fleet.backends().select(|name, it| belongs_in_file(it).then(|| DeclaredBackend::of(name, &it.entry)));
+    for part in backends.chunks(ITEM_LEN) {
+        client.send(&item(&ExportItem::Backends(part))).await?;
+    }
+    let rules = service.limit_rules().map(crate::lb::LimitRules::all).unwrap_or_default();
+    let rules: Vec<_> = rules.iter().map(|(name, rule)| limits::declaration(name, rule)).collect();
+    client.send(&item(&ExportItem::Limits(&rules))).await?;
+    Ok(Ok(json!(EmptyAnswer {})))
+}
+
+fn belongs_in_file(listing: &Listing) -> bool {
+    list_plan::is_declared(listing) && !matches!(listing.owner, EntryOwner::Source(_))
+}
+
+async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
+    let fleet = service.fleet()?;
+    let synced = async {
+        while !service.has_whole_list() {
+            sleep(POLL).await;
+        }
+    };
+    let fault = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
+                 try again later, or at another agent";
+    timeout(SYNC_WITHIN, synced).await.map_err(|_| Refusal::Fault(fault.into()))?;
+    Ok(fleet)
+}
+
+/// Adds a part to the `earlier` ones of its connection, and applies them all with the last.
+pub(super) async fn receive(
+    service: &Service,
+    mut request: ApplyRequest,
+    earlier: &mut Option<ApplyRequest>,
+) -> Result<Value, Refusal> {
+    match earlier.take() {
+        _ if request.part == 0 => {}
+        Some(mut earlier) if earlier.part + 1 == request.part => {
+            earlier.backends.append(&mut request.backends);
+            earlier.limits.append(&mut request.limits);
+            request.backends = earlier.backends;
+            request.limits = earlier.limits;
+        }
+        _ => {
+            return Err(Refusal::Fault(
+                "an earlier part is missing; nothing was changed: begin with part 0".into(),
+            ));
+        }
+    }
+    for (what, count, max) in [
+        ("backends", request.backends.len(), BACKENDS_MAX),
+        ("limit rules", request.limits.len(), RULES_MAX),
+        ("parts", request.part + 1, PARTS_MAX),
+    ] {
+        if count > max {
+            return Err(
+                format!("there are more than {max} {what}, which is the limit; nothing was changed").into()
+            );
+        }
+    }
+    if request.more {
+        *earlier = Some(request);
+        return Ok(json!(EmptyAnswer {}));
+    }
+    sent(apply(service, request).await)
+}
+
+async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyReport, Refusal> {
+    let fleet = synced_fleet(service).await?;
+    let _turn = service.shared.applying.acquire().await;
+    let mut report = ApplyReport { dry_run: request.dry_run, ..ApplyReport::default() };
+    let mut writes = plan_backends(service, fleet, &request, &mut report)?;
+    let rules = plan_rules(service, &request, &mut report)?;
+    report.changed = !(writes.is_empty() && rules.is_empty());
+    check_not_empty(&request, &report)?;
+    // Without any change, a node that could make none must not report success either.
+    let usual = if request.backends.is_empty() { LIMIT_RULES } else { BACKENDS };
+    for (of, is_needed) in
+        [(BACKENDS, !writes.is_empty()), (LIMIT_RULES, !rules.is_empty()), (usual, !report.changed)]
+    {
+        let granted = service.cluster().check_grant(&of.into()).map_err(|error| error.to_string());
+        match granted.and_then(|()| crate::control::status::roles::check_obeyed(service.cluster(), of)) {
+            Err(fault) if is_needed && request.dry_run => report.notes.push(fault),
+            Err(fault) if is_needed => return Err(fault.into()),
+            _ => {}
+        }
+    }
+    request.backends = Vec::new(); // the writes need their memory
+    fleet.backends().check_room(&writes)?;
+    let passed =
+        floor::check(service, &PoolChange::of(&writes, true), FloorAnswers::default(), request.below_floor)
+            .await?;
+    if report.changed && !request.dry_run {
+        let count = writes.len() + rules.len();
+        // Balancers apply the writes one by one, and a pool must not be empty in between.
+        writes.sort_by_key(EntryWrite::leaves_a_pool);
+        write(service, &request, writes, rules)?;
+        OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
+    }
+    report.emptied = passed.emptied;
+    report.silent = passed.silent;
+    Ok(report)
+}
+
+fn mistake(index: usize, (key, fault): KeyFault) -> Refusal {
+    Refusal::Mistake(DeclaredMistake { index, key: key.into(), fault })
+}
+
+fn named_twice(index: usize, name: &str) -> Refusal {
+    mistake(
+        index,
+        ("name", format!("the name {} is declared twice; remove or rename one", shown::quoted(name))),
+    )
+}
+
+fn plan_backends(
+    service: &Service,
+    fleet: &Fleet,
+    request: &ApplyRequest,
+    report: &mut ApplyReport,
+) -> Result<Vec<EntryWrite>, Refusal> {
+    let mut names = BTreeSet::new();
+    let mut writes = Vec::new();
+    let sources = sources::running(service.cluster());
+    let ApplyReport { backends: changes, notes, .. } = report;
+    for (index, declared) in request.backends.iter().enumerate() {
+        let name = &declared.name;
+        let old = fleet.backends().listing(&declared.name);
+        if !names.insert(name.as_str()) {
+            return Err(named_twice(index, name));
+        }
+        if let EntryOwner::Source(source) = &old.owner
+            && sources.contains(source)
+        {
+            let fault = format!("source {} keeps this backend; take it out of the file", shown::bare(source));
+            return Err(mistake(index, ("name", fault)));
+        }
+        let write = list_plan::declare(fleet, name, old.clone(), declared.entry(), &EntryOwner::File);
+        // An export must apply, even if an earlier release has stored a value that is refused today.
+        if write.is_some() || !list_plan::is_declared(&old) {
+            declared.check().and(declared.entry().check_typed()).map_err(|fault| mistake(index, fault))?;
+        }
+        match &write {
+            None => changes.unchanged += 1,
+            Some(write) if list_plan::is_declared(&old) => {
+                changes.changed.insert(name.clone(), differences(write));
+            }
+            Some(_) => changes.added.push(name.clone()),
+        }
+        notes.extend(standing_orders(fleet, name, write.as_ref().map_or(&old, |write| &write.new)));
+        writes.extend(write);
+    }
+    let undeclared = fleet
+        .backends()
+        .select(|name, it| (belongs_in_file(it) && !names.contains(name)).then(|| name.to_owned()));
+    note_undeclared(changes, undeclared, request);
+    for name in &changes.removed {
+        let write = list_plan::withdraw(name, fleet.backends().listing(name));
+        notes.extend(standing_orders(fleet, name, &write.new));
+        writes.push(write);
+    }
+    Ok(writes)
+}
+
+fn plan_rules(
+    service: &Service,
+    request: &ApplyRequest,
+    report: &mut ApplyReport,
+) -> Result<Vec<RuleWrite>, Refusal> {
+    let mut stored = match service.limit_rules() {
+        Err(_) if request.limits.is_empty() => return Ok(Vec::new()),
+        rules => rules?.all(),
+    };
+    let mut names = BTreeSet::new();
+    let mut writes = Vec::new();
+    let ApplyReport { limits: changes, notes, .. } = report;
+    for (index, declared) in (request.backends.len()..).zip(&request.limits) {
+        let name = &declared.name;
+        let old = stored.remove(&declared.name);
+        if !names.insert(name) {
+            return Err(named_twice(index, name));
+        }
+        let new = limits::declared(declared, old.as_ref()).map_err(|fault| mistake(index, fault))?;
+        match old {
+            Some(old) if old == new => {
+                changes.unchanged += 1;
+                continue;
+            }
+            Some(old) => {
+                let [old, new] = [&old, &new].map(OrderLine::rule_arguments);
+                changes.changed.insert(name.clone(), format!("{old} to {new}"));
+            }
+            None => changes.added.push(name.clone()),
+        }
+        notes.extend(typed_limits::warning(&new.keys).map(|warning| format!("{name}: {warning}")));
+        writes.push((name.clone(), Some(new)));
+    }
+    note_undeclared(changes, stored.into_keys().collect(), request);
+    writes.extend(changes.removed.iter().map(|name| (name.clone(), None)));
+    Ok(writes)
+}
+
+fn note_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: &ApplyRequest) {
+    if request.prune {
+        changes.removed = names;
+    } else {
+        changes.undeclared = names.len();
+    }
+}
+
+/// Refuses to prune by a file that a failed program may have left empty.
+fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), String> {
+    let (what, count) = match (report.backends.removed.len(), report.limits.removed.len()) {
+        _ if request.allow_empty || !request.backends.is_empty() => return Ok(()),
+        (count @ 1.., _) => ("backend", count),
+        (0, count @ 1..) if request.limits.is_empty() => ("limit rule", count),
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "the file has no {what}, so --prune would remove all {count}; nothing was changed (--allow-empty confirms that)"
+    ))
+}
+
+/// The fields that a file declares, each with its value as text.
+fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
+    let labels: Vec<_> = entry.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let fields = [
+        ("address", entry.address.clone()),
+        ("pools", entry.pool.is_some().then(|| entry.pools().collect::<Vec<_>>().join(","))),
+        ("weight", entry.weight.map(|weight| weight.to_string())),
+        ("zone", entry.zone.clone()),
+        ("labels", (!labels.is_empty()).then(|| labels.join(","))),
+    ];
+    fields.map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
+}
+
+fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
+    let pairs = declared_fields(&old.entry)
+        .into_iter()
+        .zip(declared_fields(&new.entry))
+        .filter(|(old, new)| old != new);
+    let mut parts: Vec<_> = pairs.map(|((key, old), (_, new))| format!("{key} {old} to {new}")).collect();
+    if let EntryOwner::Source(source) = &old.owner {
+        parts.push(format!("taken over from source {source}"));
+    }
+    parts.join("; ")
+}
+
+/// The notes on the operators' orders that stay in force for a backend.
+fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !fleet.drains().status(name).orders.is_empty() {
+        notes.push(format!("{name} stays drained, until phalanx undrain {name}"));
+    }
+    if listing.entry.disabled.is_some() {
+        notes.push(format!("{name} stays disabled, until phalanx enable {name}"));
+    }
+    if let Some(weight) = listing.operator_weight {
+        notes.push(format!("{name} keeps the weight {weight}, until phalanx weight {name} default"));
+    }
+    notes
+}
+
+fn write(
+    service: &Service,
+    request: &ApplyRequest,
+    mut writes: Vec<EntryWrite>,
+    rules: Vec<RuleWrite>,
+) -> Result<(), Refusal> {
+    let fleet = service.fleet()?;
+    if request.below_floor {
+        for write in &mut writes {
+            if write.switches_off() {
+                write.new.entry.below_floor = true;
+                write.fields.push(EntryField::BelowFloor);
+            } else if write.leaves_a_pool() {
+                fleet.waive_floor(&write.name)?;
+            }
+        }
+    }
+    list_plan::commit(service, fleet, &writes, &request.who)?;
+    for (index, (name, rule)) in rules.into_iter().enumerate() {
+        let table = service.limit_rules()?;
+        let line = OrderLine::of_rule(&name, rule.as_ref());
+        let written = match rule {
+            Some(rule) => table.set(&name, rule),
+            None => table.remove(&name).map(drop),
+        };
+        written.map_err(|error| {
+            format!("{error}; the backends were applied, but not all rules: apply the file again")
+        })?;
+        if index < list_plan::NOTED_MAX {
+            line.note_author(service.cluster(), &request.who);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Passes the control requests about backends to their handlers, and watches backends.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, slice,
+    time::Duration,
+};
+
+use serde_json::Value;
+use tokio::time::interval;
+
+use super::{
+    balancers,
+    drains::{self, DrainRequest, Strictness},
+    list_edits::{self, EntryEdit, EntryOrder},
+    roll,
+    targets::{self, Named, OrderTarget, Purpose},
+};
+use crate::{
+    control::{
+        Service,
+        messages::{
+            answers::{EntryChange, ForEach, FreezeState, MarginList},
+            events::{BackendChange, GoneBackend},
+            json::moment,
+            protocol::Request,
+            refusal::{Refusal, sent},
+        },
+        server::connection::{ControlClient, item, next},
+        status::backend_rows::{self, brief},
+    },
+    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, fleet::FloorAnswers},
+    util::clock,
+};
+
+/// Interval at which a watch checks whether the node has synced, and whether its client is gone.
+const POLL: Duration = Duration::from_millis(100);
+
+/// A backend as a watch has last sent it.
+struct SentBackend {
+    state: BackendState,
+    fields: Value,
+}
+
+/// Answers a request about backends. Returns `None` if the client has disconnected.
+pub(super) async fn answer(
+    request: Request,
+    service: &Service,
+    client: &mut ControlClient,
+) -> io::Result<Option<Result<Value, Refusal>>> {
+    Ok(Some(match request {
+        Request::Backends { backend } => sent(backend_rows::all(service, backend.as_deref()).await),
+        Request::Balancers {} => sent(balancers::list(service).await),
+        Request::AddBackend {
+            backend,
+            who,
+            address,
+            weight,
+            zone,
+            pool,
+            other_pools,
+            labels,
+            below_floor,
+        } => {
+            let mut values = Backend { address, weight, zone, ..Backend::default() };
+            values.set_pools(pool.into_iter().chain(other_pools));
+            let edit = EntryEdit { order: EntryOrder::Add(values, labels), who, below_floor };
+            sent(
+                list_edits::edit(service, &[OrderTarget::new(backend)], FloorAnswers::default(), &edit).await,
+            )
+        }
+        Request::RemoveBackend { backend, who, below_floor } => {
+            sent(list_edits::remove(service, &backend, &who, below_floor).await)
+        }
+        Request::Enable { backend, also, zone, who } => {
+            let edit = EntryEdit { order: EntryOrder::Disable(None), who, below_floor: false };
+            sent(change(service, &Named::new(backend, also, zone), Purpose::Enable, &edit).await)
+        }
+        Request::Disable { backend, also, zone, why, who, force, below_floor } => {
+            let edit = EntryEdit { order: EntryOrder::Disable(Some(reason(why, &who))), who, below_floor };
+            sent(change(service, &Named::new(backend, also, zone), Purpose::Give { force }, &edit).await)
+        }
+        Request::Weight { backend, also, zone, who, weight, force, below_floor } => {
+            let edit = EntryEdit { order: EntryOrder::Weight(weight), who, below_floor };
+            sent(change(service, &Named::new(backend, also, zone), Purpose::Give { force }, &edit).await)
+        }
+        Request::Drain {
+            backend,
+            also,
+            zone,
+            then_close,
+            strict,
+            why,
+            who,
+            lasts,
+            wait,
+            force,
+            below_floor,
+        } => {
+            let deadline = lasts.map(Duration::from_millis);
+            let wait = wait.map(Duration::from_millis);
+            let close_after = then_close.map(Duration::from_millis);
+            let drain = Drain { who, why, deadline, below_floor, close_after, ..Drain::default() };
+            let strict = Strictness { of_lost_nodes: strict, of_old_workers: strict };
+            let request = DrainRequest { named: Named::new(backend, also, zone), drain, wait, force, strict };
+            return Ok(drains::drain(service, &request, client).await?.map(sent));
+        }
+        Request::Undrain { backend, also, zone, who } => {
+            let running = roll::running(service.cluster());
+            sent(drains::undrain(service, &Named::new(backend, also, zone), &who, &running).await)
+        }
+        Request::Margins { backend, also, zone } => {
+            sent(margins(service, &Named::new(backend, also, zone)).await)
+        }
+        Request::Freeze {} => sent(set_frozen(service, true)),
+        Request::Thaw {} => sent(set_frozen(service, false)),
+        Request::Watch { .. } => match service.fleet() {
+            Ok(fleet) => return watch(service, fleet, client).await.map(|()| None),
+            Err(fault) => Err(fault.into()),
+        },
+        other => Err(format!("{other:?} is not about backends").into()), // `answer` has answered it
+    }))
+}
+
+async fn change(
+    service: &Service,
+    named: &Named,
+    purpose: Purpose,
+    edit: &EntryEdit,
+) -> Result<ForEach<EntryChange>, Refusal> {
+    let fleet = service.fleet()?;
+    let takes_out = |key: &str| edit.switches_off(fleet, key);
+    let (targets, floors) = targets::resolve_with_floors(service, named, purpose, &takes_out).await?;
+    list_edits::edit(service, &targets, floors, edit).await
+}
+
+async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal> {
+    let (targets, floors) =
+        targets::resolve_with_floors(service, named, Purpose::Give { force: true }, &|_| true).await?;
+    let (margins, _) =
+        service.fleet()?.margins_everywhere(service.cluster(), &targets::taking(&targets), floors).await;
+    Ok(MarginList { margins })
+}
+
+/// The reason that a `disable` stores, which ends in its author.
+fn reason(why: String, who: &str) -> String {
+    match (why.is_empty(), who.is_empty()) {
+        (_, true) => why,
+        (true, false) => format!("by {who}"),
+        (false, false) => format!("{why} ({who})"),
+    }
+}
+
+fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
+    let fleet = service.fleet()?;
+    let now = if frozen { "frozen" } else { "thawed" };
+    let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
+    let changed = saved.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
+    if changed {
+        tracing::info!(target: "phalanx::control::backends", "this node is {now}");
+    }
+    Ok(FreezeState { node_id: service.cluster().node_id().to_string(), frozen, changed })
+}
+
+/// Streams all backends, `complete` once the node has synced, and then each change.
+async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> io::Result<()> {
+    let mut sent = BTreeMap::new();
+    let mut changes = resync(fleet, &mut sent, client).await?;
+    let mut polls = interval(POLL);
+    let mut is_complete = false;
+    loop {
+        tokio::select! {
+            (_, change) = next(slice::from_mut(&mut changes)) => match change {
+                Change::Changed { key, new, .. } => send_change(key, new.as_deref(), &mut sent, client).await?,
+                Change::Lagged { .. } => changes = resync(fleet, &mut sent, client).await?,
+            },
+            _ = polls.tick() => if client.is_gone().await {
+                return Ok(());
+            } else if !is_complete && fleet.is_current() {
+                // Backends from the initial sync may still be queued, and must precede `complete`.
+                changes = resync(fleet, &mut sent, client).await?;
+                is_complete = true;
+                client.send(&item(&BackendChange::Complete { backends: sent.len() })).await?;
+            },
+            () = service.stopped() => return Ok(()),
+        }
+    }
+}
+
+/// Sends the differences between `sent` and the current backends, and returns a stream of later changes.
+async fn resync(
+    fleet: &Fleet,
+    sent: &mut BTreeMap<String, SentBackend>,
+    client: &mut ControlClient,
+) -> io::Result<ChangeStream<BackendView>> {
+    let changes = fleet.look_at_changes();
+    let all = fleet.look_at_all();
+    for name in sent.keys().chain(all.keys()).cloned().collect::<BTreeSet<_>>() {
+        let view = all.get(&name);
+        send_change(name, view, sent, client).await?;
+    }
+    Ok(changes)
+}
+
+async fn send_change(
+    name: String,
+    view: Option<&BackendView>,
+    sent: &mut BTreeMap<String, SentBackend>,
+    client: &mut ControlClient,
+) -> io::Result<()> {
+    let old = sent.get(&name);
+    let was = old.map(|old| old.state);
+    let timestamp = moment(clock::wall_now());
+    let Some(view) = view else {
+        if sent.remove(&name).is_none() {
+            return Ok(());
+        }
+        let line = item(&BackendChange::Gone { timestamp, was, backend: GoneBackend { name: &name } });
+        return client.send_untimed(&line).await;
+    };
+    let fields = brief(view);
+    if old.is_some_and(|old| old.fields == fields) {
+        return Ok(());
+    }
+    let line = item(&BackendChange::Backend { timestamp, was, backend: &fields });
+    sent.insert(name, SentBackend { state: view.state, fields });
+    client.send_untimed(&line).await
+}

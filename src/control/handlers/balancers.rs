@@ -1,0 +1,197 @@
+//! Shares this node's record, and lists the balancers of all nodes.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Cluster, NodeId, NodeInfo, NodeStatus,
+    control::{
+        Service,
+        messages::{
+            answers::{AtBalancer, BalancerList, BalancerRow, IgnoringNodes, SummaryLevel},
+            refusal::Refusal,
+        },
+        status::balancer_reports::BalancerReports,
+    },
+    lb::{
+        BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
+        fleet::{BalancerRecords, MemberRecord},
+    },
+    util::{clock, shown::listed, sync::lock},
+};
+
+const EVERY: Duration = Duration::from_millis(500);
+/// Short against [`EVERY`], by which the records lag anyway.
+const POOLS_FRESH: Duration = Duration::from_millis(20);
+
+/// Keeps this node's record up to date, and saves new drains, until the socket closes.
+pub(in crate::control) async fn share(service: &Service) {
+    let Ok(fleet) = service.fleet() else { return };
+    let sharing = async {
+        loop {
+            fleet.share_record(service.cluster());
+            sleep(EVERY).await;
+        }
+    };
+    tokio::select! {
+        _ = async { tokio::join!(sharing, fleet.save_drains(service.cluster())) } => {}
+        () = service.stopped() => {}
+    }
+}
+
+/// Remembers the balancers' records for a moment, so that a run of `add-backend` does not read them all each time.
+#[derive(Default)]
+pub(in crate::control) struct PoolCache(Mutex<Option<(Instant, Arc<BalancerRecords>)>>);
+
+impl PoolCache {
+    pub(in crate::control) fn lacks(&self, cluster: &Cluster, fleet: &Fleet, pool: &str) -> bool {
+        self.records(cluster, fleet).lack(pool)
+    }
+
+    pub(in crate::control) fn records(&self, cluster: &Cluster, fleet: &Fleet) -> Arc<BalancerRecords> {
+        let recent = lock(&self.0).clone().filter(|(at, _)| at.elapsed() < POOLS_FRESH);
+        let (at, known) =
+            recent.unwrap_or_else(|| (clock::monotonic(), BalancerRecords::of(cluster, fleet).into()));
+        *lock(&self.0) = Some((at, Arc::clone(&known)));
+        known
+    }
+}
+
+/// The live nodes whose balancers only observe or are frozen.
+pub(in crate::control) fn ignoring(
+    known: &BalancerRecords,
+    cluster: &Cluster,
+    fleet: &Fleet,
+) -> IgnoringNodes {
+    let mut nodes = IgnoringNodes::default();
+    let own = cluster.node_id();
+    for member in known.live() {
+        let node = &member.info.node_id;
+        // A record names a balancer's fault instead of its node's mode, but this node knows its own.
+        let is_own = *node == own;
+        for status in member.last.iter().flat_map(|record| record.balancers.values()) {
+            if status.condition == BalancerCondition::Frozen || (is_own && fleet.is_frozen()) {
+                nodes.frozen.insert(node.clone());
+            } else if status.condition == BalancerCondition::Observing || (is_own && fleet.is_observing()) {
+                nodes.observing.insert(node.clone());
+            }
+        }
+    }
+    nodes
+}
+
+/// The balancers that a drain has not heard from, because their node does not answer.
+pub(in crate::control) fn unanswered(
+    known: &BalancerRecords,
+    drain: &DrainView,
+    seen: &BalancerReports,
+) -> Vec<AtBalancer> {
+    let mut all = Vec::new();
+    for node in drain.waiting_for.union(&drain.unconfirmed).filter(|node| !seen.nodes.contains_key(*node)) {
+        let Some(MemberRecord { info, last: Some(record) }) = known.0.get(node) else { continue };
+        all.extend(record.balancers.keys().map(|name| AtBalancer {
+            node_id: node.to_string(),
+            balancer: name.clone(),
+            silent: true,
+            answer: Some(DrainAnswer::Unknown { because: why_gone(info) }),
+            ..AtBalancer::default()
+        }));
+    }
+    all
+}
+
+/// The balancers as the records describe them.
+pub(in crate::control) fn rows(known: &BalancerRecords) -> Vec<BalancerRow> {
+    let mut rows = Vec::new();
+    for member in known.0.values() {
+        for (name, status) in member.last.iter().flat_map(|record| &record.balancers) {
+            if !member.is_gone() {
+                rows.push(row(&member.info, name, status.clone()));
+            } else if status.condition != BalancerCondition::Stopped {
+                let unattended = BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info));
+                rows.push(row(&member.info, name, unattended));
+            }
+        }
+    }
+    rows
+}
+
+pub(in crate::control) fn no_backend_in<'a>(pools: impl IntoIterator<Item = &'a String>) -> String {
+    let pools = pools.into_iter().map(|pool| if pool.is_empty() { "(no name)" } else { pool });
+    format!("no backend takes requests in pool {}", listed(pools))
+}
+
+/// Whether a node's records arrive although it cannot be asked.
+pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
+    node.status == NodeStatus::Alive && node.reached_through.is_some()
+}
+
+/// Says why a node that is gone or silent does not steer its balancers.
+pub(super) fn why_gone(node: &NodeInfo) -> String {
+    if is_behind_hub(node)
+        && let Some(helper) = &node.reached_through
+    {
+        return format!("its agent is reached only through {helper}; ask there");
+    }
+    let what = match node.status {
+        NodeStatus::Left => "has left",
+        NodeStatus::Dead => "is dead",
+        _ => "does not answer",
+    };
+    format!(
+        "its agent {what}, and the balancer may still run; if it does not: phalanx forget {}",
+        node.node_id
+    )
+}
+
+fn row(node: &NodeInfo, name: &str, BalancerStatus { condition, why }: BalancerStatus) -> BalancerRow {
+    use BalancerCondition::{Ok, Outdated, Refusing, Unreachable};
+    let level = match condition {
+        Ok => SummaryLevel::Ok,
+        Unreachable | Refusing | Outdated => SummaryLevel::Bad,
+        _ => SummaryLevel::Warn,
+    };
+    let node_id = node.node_id.to_string();
+    let zone = node.zone.clone();
+    BalancerRow { node_id, balancer: name.into(), zone, condition, level, why, backends: None, open: None }
+}
+
+/// Lists all balancers, the troubled ones first. Programs and older agents have no record, but answer the query.
+pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
+    let fleet = service.fleet()?;
+    let seen = service.shared.everywhere.ask(fleet).await?;
+    // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave the balancer `unattended`.
+    fleet.share_record(service.cluster());
+    let known = BalancerRecords::of(service.cluster(), fleet);
+    let mut balancers = rows(&known);
+    balancers.retain(|row| !seen.nodes.contains_key(row.node_id.as_str()));
+    let is_silent = |node: &&NodeId| known.0.get(*node).is_none_or(|member| !is_behind_hub(&member.info));
+    let silent: Vec<_> = seen.silent.iter().filter(is_silent).map(NodeId::as_str).collect();
+    for row in balancers.iter_mut().filter(|row| silent.contains(&row.node_id.as_str())) {
+        row.condition = BalancerCondition::Unattended;
+        row.level = SummaryLevel::Warn;
+        row.why = "its agent does not answer".into();
+    }
+    for (node, name, view) in seen.balancers() {
+        let Some(MemberRecord { info, last }) = known.0.get(node) else { continue };
+        let mut row = row(info, name, view.status());
+        if !view.is_silent {
+            row.backends = Some(view.carried.len());
+            row.open = Some(view.carried.values().map(|carried| carried.open).fold(0, u64::saturating_add));
+        }
+        if row.level == SummaryLevel::Ok
+            && let Some(record) = last
+            && !record.empty.is_empty()
+        {
+            row.level = SummaryLevel::Bad;
+            row.why = no_backend_in(&record.empty);
+        }
+        balancers.push(row);
+    }
+    balancers.sort_by(|a, b| (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer)));
+    Ok(BalancerList { balancers })
+}

@@ -1,0 +1,413 @@
+//! Handlers for control requests about members and records. The others are passed on.
+
+use std::{collections::BTreeSet, io, time::Duration};
+
+use serde_json::{Map, Value, json};
+use tokio::sync::mpsc;
+
+use super::{
+    apply, backends, limits, list_edits,
+    roll::{self, ClaimedRoll},
+    watching::ClientWatch,
+};
+use crate::{
+    Cluster, Error, NodeId, NodeInfo, NodeStatus, Options, Spread, StateType, SyncableState,
+    control::{
+        Reloaded, Service,
+        messages::{
+            answers::{AdoptedOrders, WriteCheck},
+            events::EventList,
+            json::{millis, moment, of_record, plain, readable_as},
+            node_answers::{
+                EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList, MemberPart,
+                NodeDescription, RecordRemoval, RecordRow, RecordWritten, ReloadAnswer, ScanEnd, StatsAnswer,
+                TypeList, TypeRow,
+            },
+            protocol::{ApplyRequest, BACKENDS, Request},
+            refusal::{Refusal, failure, sent},
+        },
+        server::{
+            access::{self, ClientAccess},
+            connection::{ControlClient, good, item},
+        },
+        sources,
+        status::journal::OrderLine,
+    },
+    types::built_in::BuiltIn,
+};
+
+/// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
+const AHEAD: usize = 4;
+
+/// The state that lasts from one request of a client to the next, and ends with its connection.
+#[derive(Default)]
+pub(in crate::control) struct ClientState {
+    /// The parts of an `apply` that the client has sent so far.
+    unapplied: Option<ApplyRequest>,
+    roll: Option<ClaimedRoll>,
+    /// The watch that takes the connection over.
+    pub(in crate::control) watch: Option<ClientWatch>,
+}
+
+/// Answers one request. Fails if writing to the client fails.
+pub(in crate::control) async fn answer(
+    request: Request,
+    access: ClientAccess,
+    service: &Service,
+    client: &mut ControlClient,
+    state: &mut ClientState,
+) -> io::Result<()> {
+    let cluster = service.cluster();
+    if let Err(fault) = access.check(&request, cluster) {
+        return client.send(&failure(&fault)).await;
+    }
+    let is_order = access::is_order(&request);
+    let mut answered = match request {
+        Request::Members {} => Ok(json!(members(service))),
+        Request::Info {} => {
+            let info = info(service).await;
+            Ok(json!(InfoAnswer { info }))
+        }
+        Request::Latency {} => Ok(json!(latencies(service))),
+        Request::Stats {} => Ok(json!(StatsAnswer { stats: plain(&cluster.stats()) })),
+        Request::Explain { node } => sent(explain(cluster, &node)),
+        Request::Forget { node, who } => sent(forget(cluster, &node, &who)),
+        Request::Join { addresses } => sent(join(cluster, &addresses).await),
+        Request::Leave {} => sent(leave(service).await),
+        Request::Reload {} => sent(reload(service).await),
+        Request::Events { limit } => {
+            Ok(json!(EventList { events: service.shared.control.history.last(limit) }))
+        }
+        Request::Get { state_type, key, limit } => {
+            return get(cluster, &state_type, key, limit, client).await;
+        }
+        Request::Keys { state_type: None, .. } => Ok(json!(types(cluster))),
+        Request::Keys { state_type: Some(name), prefix, limit } => {
+            return keys(cluster, &name, prefix, limit, client).await;
+        }
+        Request::Set { state_type, key, value, urgent, ttl, wait } => {
+            let options = Options { urgent, ttl: ttl.map(Duration::from_millis) };
+            let wait = wait.map(Duration::from_millis);
+            tokio::select! {
+                biased; // write the record even if the client has disconnected
+                set = set(service, &state_type, key, &value, options, wait) => sent(set),
+                () = client.hung_up() => return Ok(()),
+            }
+        }
+        Request::Remove { state_type, key } => sent(remove(service, &state_type, key)),
+        Request::Watch { state_type, nodes, backends: false } => {
+            state.watch = Some(ClientWatch::new(cluster, state_type, nodes));
+            return Ok(());
+        }
+        Request::Limits {} => sent(limits::all(service)),
+        Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, debt, who } => {
+            let rule = limits::TypedRule { keys, rate, shared, unlimited, dry_run, debt };
+            sent(limits::set(service, &name, &rule, &who))
+        }
+        Request::ShowLimit { key } => sent(limits::show(service, &key).await),
+        Request::ResetLimit { key, rule, who } => {
+            sent(limits::reset(service, &key, rule.as_deref(), &who).await)
+        }
+        Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
+        Request::Roles {} => sent(crate::control::status::roles::status(cluster).map_err(Refusal::from)),
+        Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
+        Request::CheckWrite { state_type } => {
+            let refusal = access.check_write(&state_type, cluster).err();
+            Ok(json!(WriteCheck { refusal }))
+        }
+        Request::Export {} => apply::export(service, client).await?,
+        Request::Apply(part) => apply::receive(service, part, &mut state.unapplied).await,
+        Request::Sources {} => Ok(json!(sources::list(cluster))),
+        Request::PlanRoll(terms) => sent(roll::plan(service, &terms).await),
+        Request::ClaimRoll(terms) => sent(roll::claim(service, terms, &mut state.roll).await),
+        Request::RollStep { step, backend } => sent(roll::step(state.roll.as_mut(), step, &backend).await),
+        of_backends => match backends::answer(of_backends, service, client).await? {
+            Some(answered) => answered,
+            None => return Ok(()), // the client has gone
+        },
+    };
+    if is_order
+        && answered.is_ok()
+        && let Err(fault) = cluster.driver().save().await
+    {
+        answered = Err(format!("the order is in force, but a restart may lose it: {fault}").into());
+    }
+    let line = match answered {
+        Ok(fields) => good(fields),
+        Err(refusal) => refusal.to_json(),
+    };
+    client.send(&line).await
+}
+
+/// The error for a request that the embedding program has no callback for.
+fn not_by_socket(what: &str) -> String {
+    format!(
+        "this node is part of a program (process {}), which {what}; use that program's own controls",
+        std::process::id()
+    )
+}
+
+/// Looks a type up by name, since the name alone does not say whether it is per-node or shared.
+fn named(cluster: &Cluster, name: &str) -> StateType {
+    let stored = || cluster.state_types().into_keys().find(|state_type| state_type.as_str() == name);
+    cluster.declared_type(name).or_else(stored).unwrap_or_else(|| name.into())
+}
+
+fn members(service: &Service) -> MemberList {
+    let cluster = service.cluster();
+    let members = cluster.all_nodes().values().map(|info| member(cluster, info)).collect();
+    MemberList { members, summary: Some(service.summary()) }
+}
+
+fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
+    let mut member: MemberPart = readable_as(info);
+    member.is_self = info.node_id == cluster.node_id();
+    let unseen = if member.is_self { Duration::ZERO } else { info.last_seen.elapsed().unwrap_or_default() };
+    member.seen_ago = Some(millis(unseen));
+    member.probed_ago = info.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default()));
+    if info.status != NodeStatus::Alive {
+        member.since_ago = cluster.explain(&info.node_id).map(|why| millis(why.member.since));
+    }
+    member
+}
+
+async fn info(service: &Service) -> NodeDescription {
+    let cluster = service.cluster();
+    let shared = &service.shared;
+    let me = cluster.local_node();
+    let stats = cluster.stats();
+    NodeDescription {
+        node_id: me.node_id.as_str().into(),
+        cluster: service.cluster_name(),
+        status: stats.status.as_str().into(),
+        address: me.address.to_string(),
+        zone: me.zone,
+        tags: me.tags,
+        view: plain(&cluster.view()),
+        synced: cluster.wait_synced(Duration::ZERO).await.is_ok(),
+        alive: stats.membership.alive_count,
+        records: stats.gossip.counters.records_held,
+        started: moment(me.join_time),
+        certificate_end: stats.identity.not_after.map(moment),
+        config: shared.control.config_file.as_ref().map(|path| path.display().to_string()),
+        socket: shared.socket.display().to_string(),
+        pid: std::process::id(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        rest: Map::new(),
+    }
+}
+
+fn latencies(service: &Service) -> LatencyList {
+    LatencyList { latencies: service.latencies(), version: Some(env!("CARGO_PKG_VERSION").into()) }
+}
+
+fn explain(cluster: &Cluster, node: &str) -> Result<ExplainAnswer, Refusal> {
+    let node = NodeId::new(node)?;
+    let explained = cluster.explain(&node);
+    Ok(ExplainAnswer { explanation: plain(&explained), text: explained.map(|why| why.to_string()) })
+}
+
+fn forget(cluster: &Cluster, node: &str, who: &str) -> Result<EmptyAnswer, Refusal> {
+    let node = NodeId::new(node)?;
+    cluster.forget(&node)?;
+    OrderLine::of_forget(&node).note_author(cluster, who);
+    Ok(EmptyAnswer {})
+}
+
+async fn join(cluster: &Cluster, addresses: &[String]) -> Result<JoinAnswer, Refusal> {
+    let answered = cluster.join(addresses).await?;
+    Ok(JoinAnswer { answered })
+}
+
+async fn leave(service: &Service) -> Result<EmptyAnswer, Refusal> {
+    let Some(handler) = &service.shared.control.leave else {
+        return Err(not_by_socket("leaves the cluster when it ends").into());
+    };
+    handler().await?;
+    Ok(EmptyAnswer {})
+}
+
+async fn reload(service: &Service) -> Result<ReloadAnswer, Refusal> {
+    let Some(handler) = &service.shared.control.reload else {
+        return Err(not_by_socket("reads its configuration when it starts").into());
+    };
+    let Reloaded { changes, needs_restart } = handler().await?;
+    Ok(ReloadAnswer { changes, needs_restart })
+}
+
+fn remove(service: &Service, state_type: &str, key: String) -> Result<RecordRemoval, Refusal> {
+    let cluster = service.cluster();
+    let removed = cluster.remove(named(cluster, state_type), key)?;
+    if removed.is_none() && !cluster.is_running() {
+        return Err(Error::NotRunning.into());
+    }
+    Ok(RecordRemoval { removed: removed.as_ref().map(of_record), current: service.is_current() })
+}
+
+fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal> {
+    Ok(AdoptedOrders { count: cluster.adopt_orders(&NodeId::new(from)?)? })
+}
+
+async fn set(
+    service: &Service,
+    state_type: &str,
+    key: String,
+    value: &Value,
+    options: Options,
+    wait: Option<Duration>,
+) -> Result<RecordWritten, Refusal> {
+    if state_type == BACKENDS {
+        list_edits::check_room_for_record(service, &key, value)?;
+    }
+    let cluster = service.cluster();
+    let state_type = named(cluster, state_type);
+    if wait.is_some() && options != Options::default() {
+        return Err(Refusal::Fault("wait cannot be combined with ttl or urgent".into()));
+    }
+    let (record, warning) = write(cluster, &state_type, &key, value, options)?;
+    let mut answer = RecordWritten { record: Some(of_record(&record)), warning, ..RecordWritten::default() };
+    let Some(limit) = wait else { return Ok(answer) };
+    let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {
+        format!("{state_type}/{key} was written, but its replication could not be confirmed: {error}")
+    })?;
+    answer.silent = Some(holders.silent.clone());
+    answer.second_hand = Some(holders.second_hand.clone());
+    let Spread { reached, missing } = holders.into();
+    answer.reached = Some(reached);
+    answer.missing = Some(missing);
+    Ok(answer)
+}
+
+/// Writes a record, and returns a warning with it if its table cannot read it.
+///
+/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these types in their own
+/// way. Only an unreadable drain is refused: it would put a drained backend back to work.
+fn write(
+    cluster: &Cluster,
+    state_type: &StateType,
+    key: &str,
+    value: &Value,
+    options: Options,
+) -> Result<(SyncableState, Option<String>), Refusal> {
+    let mut warning = None;
+    let written = match cluster.broadcast_with(state_type, key, value, options) {
+        Err(Error::Unreadable { fault, expected, .. }) if *state_type != StateType::DRAIN => {
+            let reader = if state_type.as_str() == BuiltIn::Backend.name() {
+                "the shared list of backends"
+            } else {
+                "its table"
+            };
+            warning = Some(format!(
+                "the record is stored, but {reader} cannot read it ({fault}), so balancers treat it as removed; \
+                 if it is meant for them, write {expected}"
+            ));
+            crate::Value::encode(value)
+                .and_then(|value| cluster.write_checked(state_type, key, value, options))
+        }
+        Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
+            return Err(format!("{error}; give one with --json").into());
+        }
+        written => written,
+    };
+    Ok((written?.ok_or(Error::NotRunning)?, warning))
+}
+
+/// Streams at most `limit` records; the last line says whether there are more.
+async fn get(
+    cluster: &Cluster,
+    state_type: &str,
+    key: Option<String>,
+    limit: usize,
+    client: &mut ControlClient,
+) -> io::Result<()> {
+    let state_type = named(cluster, state_type);
+    if let Some(key) = &key
+        && !state_type.is_per_node()
+    {
+        let record = cluster.get(&state_type, key);
+        if let Some(record) = &record {
+            client.send(&item(&aged(record))).await?;
+        }
+        let count = usize::from(record.is_some());
+        return client.send(&good(json!(ScanEnd { count, more: false, per_node: false }))).await;
+    }
+    let wanted = move |record: SyncableState| {
+        key.as_ref().is_none_or(|key| record.key == *key).then(|| item(&aged(&record)))
+    };
+    read(cluster, state_type, limit, wanted, client).await
+}
+
+/// A record with its age, according to its writer's clock.
+fn aged(record: &SyncableState) -> RecordRow {
+    let age = millis(record.timestamp.elapsed().unwrap_or_default());
+    RecordRow { age: Some(age), ..of_record(record) }
+}
+
+async fn keys(
+    cluster: &Cluster,
+    state_type: &str,
+    prefix: String,
+    limit: usize,
+    client: &mut ControlClient,
+) -> io::Result<()> {
+    let mut sent = BTreeSet::new(); // a per-node type repeats a key for each node
+    let wanted = move |record: SyncableState| {
+        if !record.key.starts_with(&prefix) || sent.len() > limit {
+            return None;
+        }
+        let is_new = sent.insert(record.key.clone());
+        is_new.then(|| item(&record.key))
+    };
+    read(cluster, named(cluster, state_type), limit, wanted, client).await
+}
+
+/// Scans a table on a blocking thread, since it may be large, and sends the lines that `wanted` returns.
+async fn read(
+    cluster: &Cluster,
+    state_type: StateType,
+    limit: usize,
+    mut wanted: impl FnMut(SyncableState) -> Option<Value> + Send + 'static,
+    client: &mut ControlClient,
+) -> io::Result<()> {
+    let (sender, mut lines) = mpsc::channel(AHEAD);
+    let per_node = state_type.is_per_node();
+    let table = cluster.clone();
+    let reading = tokio::task::spawn_blocking(move || {
+        let mut room = limit;
+        let mut has_more = false;
+        table.for_each(&state_type, |record| {
+            if has_more {
+                return;
+            }
+            let Some(line) = wanted(record) else { return };
+            if room == 0 {
+                has_more = true;
+                return;
+            }
+            room -= 1;
+            let sent = sender.blocking_send(line);
+            has_more = sent.is_err(); // the client has gone, which ends the scan too
+        });
+        has_more
+    });
+    let mut count = 0;
+    while let Some(line) = lines.recv().await {
+        client.send(&line).await?;
+        count += 1;
+    }
+    let has_more = reading.await.unwrap_or_default();
+    client.send(&good(json!(ScanEnd { count, more: has_more, per_node }))).await
+}
+
+fn types(cluster: &Cluster) -> TypeList {
+    let mut types = Vec::new();
+    for (of, records) in cluster.state_types() {
+        types.push(TypeRow {
+            state_type: of.as_str().into(),
+            per_node: of.is_per_node(),
+            records,
+            rest: Map::new(),
+        });
+    }
+    TypeList { types }
+}

@@ -1,0 +1,38 @@
+//! Checks an order against the floor before it is given. Balancers enforce the floor again, because two commands can race.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    NodeId,
+    control::{Service, messages::refusal::Refusal},
+    lb::{
+        PoolMargin,
+        fleet::{FloorAnswers, PoolChange},
+    },
+};
+
+/// The consequences of an order that the floor has let pass.
+#[derive(Default)]
+pub(super) struct Passed {
+    /// The pools that it leaves without a working backend.
+    pub(super) emptied: Vec<PoolMargin>,
+    /// The live nodes whose floors could not be checked.
+    pub(super) silent: BTreeSet<NodeId>,
+}
+
+/// Refuses an order that would cross the floor of any balancer. Uses the `answers` if they are on this change.
+pub(super) async fn check(
+    service: &Service,
+    change: &PoolChange,
+    answers: FloorAnswers,
+    below_floor: bool,
+) -> Result<Passed, Refusal> {
+    let (mut margins, silent) = service.fleet()?.margins_everywhere(service.cluster(), change, answers).await;
+    if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
+        margins.retain(|margin| margin.crosses_floor);
+        let backends = change.losses().map(|(name, _)| name.clone()).collect();
+        return Err(Refusal::Floor { backends, margins, has_additions: !change.added.is_empty() });
+    }
+    margins.retain(|margin| margin.is_last);
+    Ok(Passed { emptied: margins, silent })
+}

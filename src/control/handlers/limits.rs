@@ -1,0 +1,227 @@
+//! Handlers for control requests that edit the rules of rate limits, and read and reset the buckets of a key.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use crate::{
+    Error,
+    control::{
+        Service,
+        messages::{
+            answers::{
+                KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage, UsageRow,
+            },
+            declarations::{DeclaredRule, KeyFault},
+            json::readable_as,
+            refusal::Refusal,
+        },
+        status::journal::OrderLine,
+    },
+    lb::{LimitRule, LimitUsage, Limits, Rate, typed_limits},
+    util::shown,
+};
+
+/// A rule as a request gives it.
+#[expect(clippy::struct_excessive_bools, reason = "the flags of `limits set`")]
+pub(in crate::control) struct TypedRule {
+    pub(in crate::control) keys: String,
+    pub(in crate::control) rate: Option<Rate>,
+    pub(in crate::control) shared: bool,
+    pub(in crate::control) unlimited: bool,
+    pub(in crate::control) dry_run: bool,
+    pub(in crate::control) debt: bool,
+}
+
+impl TypedRule {
+    fn checked(&self) -> Result<LimitRule, String> {
+        self.with_pattern(typed_limits::pattern(&self.keys)?)
+    }
+
+    fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
+        let mut rule = match (self.rate, self.unlimited) {
+            (Some(rate), false) => LimitRule::new(keys, rate),
+            (None, true) if !(self.shared || self.dry_run || self.debt) => LimitRule::unlimited(keys),
+            (None, true) => {
+                return Err("an unlimited rule counts nothing; leave out shared, dry_run and debt".into());
+            }
+            _ => return Err("give either a rate or unlimited".into()),
+        };
+        rule.shared = self.shared;
+        rule.dry_run = self.dry_run;
+        rule.debt = self.debt;
+        Ok(rule)
+    }
+}
+
+pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
+    let RuleRow { name, keys, rate, shared, dry_run, debt, .. } = of_rule(name, rule);
+    DeclaredRule { name, keys, rate, shared, dry_run, debt }
+}
+
+/// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not be in normal form.
+pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Result<LimitRule, KeyFault> {
+    if let Some(stored) = stored.filter(|stored| declaration(&rule.name, stored) == *rule) {
+        return Ok(stored.clone());
+    }
+    let DeclaredRule { name, keys, rate, shared, dry_run, debt } = rule.clone();
+    typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
+    let pattern = match stored {
+        Some(stored) if stored.keys == keys => keys.clone(),
+        _ => typed_limits::pattern(&keys).map_err(|fault| ("keys", fault))?,
+    };
+    typed_limits::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
+    let unlimited = rate == "unlimited";
+    let rate = if unlimited {
+        None
+    } else {
+        Some(rate.parse::<Rate>().map_err(|error| ("rate", error.to_string()))?)
+    };
+    TypedRule { keys, rate, shared, unlimited, dry_run, debt }
+        .with_pattern(pattern)
+        .map_err(|fault| ("rate", fault))
+}
+
+/// All rules, and the keys that any node has just denied.
+pub(in crate::control) fn all(service: &Service) -> Result<LimitList, Refusal> {
+    let rules = service.limit_rules()?.all();
+    let mut limited: Vec<LimitedRow> = readable_as(&Limits::limited(service.cluster()));
+    for row in &mut limited {
+        row.dry_run = rule_of_bucket(&rules, &row.key).is_some_and(|rule| rule.dry_run);
+    }
+    Ok(LimitList { rules: rules.iter().map(|(name, rule)| of_rule(name, rule)).collect(), limited })
+}
+
+/// A bucket begins with its rule's name, which may have spaces itself.
+fn rule_of_bucket<'a>(rules: &'a BTreeMap<String, LimitRule>, bucket: &str) -> Option<&'a LimitRule> {
+    rules.get(bucket).or_else(|| bucket.rmatch_indices(' ').find_map(|(at, _)| rules.get(&bucket[..at])))
+}
+
+pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) -> Result<RuleChange, Refusal> {
+    let rule = rule.checked()?;
+    let rules = service.limit_rules()?;
+    let line = OrderLine::of_rule(name, Some(&rule));
+    let answer = RuleChange {
+        rule: of_rule(name, &rule),
+        old: rules.get(name).map(|old| of_rule(name, &old)),
+        warning: typed_limits::warning(&rule.keys),
+    };
+    rules.set(name, rule)?;
+    if answer.old.as_ref() != Some(&answer.rule) {
+        line.note_author(service.cluster(), who);
+    }
+    Ok(answer)
+}
+
+pub(in crate::control) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRemoval, Refusal> {
+    let line = OrderLine::of_rule(name, None);
+    let removed = service.limit_rules()?.remove(name)?;
+    if removed {
+        line.note_author(service.cluster(), who);
+    }
+    Ok(RuleRemoval { removed, current: service.is_current() })
+}
+
+/// The rules that apply to a key, each with its bucket.
+pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refusal> {
+    let key = typed_limits::key(key)?;
+    let lower = typed_limits::with_lower_names(&key);
+    let as_typed = usage(service, key).await?;
+    // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
+    if lower != as_typed.key && !is_used(&as_typed) {
+        let in_lower_case = usage(service, lower).await?;
+        if is_used(&in_lower_case) {
+            return Ok(in_lower_case);
+        }
+    }
+    Ok(as_typed)
+}
+
+/// Refills a key's buckets. A shared bucket is everybody's, so it is refilled only if `only` names its rule.
+pub(super) async fn reset(
+    service: &Service,
+    key: &str,
+    only: Option<&str>,
+    who: &str,
+) -> Result<KeyUsage, Refusal> {
+    let key = show(service, key).await?.key;
+    let mut chosen = service.limit_rules()?.applying(&key);
+    chosen.retain(|(name, rule)| !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name));
+    let mut rules = Vec::new();
+    let mut failed = Vec::new();
+    for (name, rule) in chosen {
+        match Limits::reset(service.cluster(), &rule.charge(&name, &key)).await {
+            Ok(usage) => rules.push(of_usage(&name, &rule, Some(&usage))),
+            Err(error) => failed.push((name, error)),
+        }
+    }
+    if !rules.is_empty() {
+        OrderLine::of_reset(&key, only).note_author(service.cluster(), who);
+    }
+    if !failed.is_empty() {
+        return Err(not_reset(&failed).into());
+    }
+    Ok(KeyUsage { key, rules, current: service.is_current() })
+}
+
+/// Names each rule that was not reset, with its error.
+fn not_reset(failed: &[(Arc<str>, Error)]) -> String {
+    let faults =
+        failed.iter().map(|(name, error)| format!("the rule {} was not reset: {error}", shown::quoted(name)));
+    faults.collect::<Vec<_>>().join("; ")
+}
+
+async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
+    let mut rules = Vec::new();
+    for (name, rule) in service.limit_rules()?.applying(&key) {
+        let usage = if rule.is_unlimited() {
+            None
+        } else {
+            Some(Limits::usage(service.cluster(), &rule.charge(&name, &key)).await?)
+        };
+        rules.push(of_usage(&name, &rule, usage.as_ref()));
+    }
+    Ok(KeyUsage { key, rules, current: service.is_current() })
+}
+
+fn is_used(key: &KeyUsage) -> bool {
+    key.rules.iter().any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
+}
+
+fn of_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {
+    RuleUsage { rule: of_rule(name, rule), usage: usage.map(usage_row) }
+}
+
+fn usage_row(usage: &LimitUsage) -> UsageRow {
+    UsageRow {
+        used: usage.used,
+        remaining: usage.remaining,
+        full_in: u64::try_from(usage.full_in.as_millis()).unwrap_or(u64::MAX),
+        keeper: usage.keeper.to_string(),
+    }
+}
+
+fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {
+    RuleRow {
+        name: name.into(),
+        keys: rule.keys.clone(),
+        shared: rule.shared,
+        rate: if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() },
+        count: rule.rate.count(),
+        period: u64::try_from(rule.rate.period().as_millis()).unwrap_or(u64::MAX),
+        burst: rule.rate.burst_size(),
+        mode: rule.rate.mode().to_string(),
+        unlimited: rule.is_unlimited(),
+        dry_run: rule.dry_run,
+        debt: rule.debt,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_rule_that_was_not_reset_is_named() {
+        let fault = not_reset(&[("login".into(), Error::NotRunning), ("search".into(), Error::NotRunning)]);
+        assert!(fault.contains("login") && fault.contains("search"), "{fault}");
+    }
+}

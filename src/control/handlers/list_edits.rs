@@ -1,0 +1,296 @@
+//! Handlers for the orders that edit the shared list. Each writes only the fields that it names.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::Deserialize as _;
+
+use super::{
+    balancers,
+    drains::for_each,
+    floor, list_plan,
+    targets::{self, OrderTarget},
+};
+use crate::{
+    NodeId,
+    control::{
+        Service,
+        messages::{
+            answers::{EntryChange, EntryRemoval, ForEach, IgnoringNodes},
+            json::unix_millis,
+            refusal::Refusal,
+        },
+        status::journal::OrderLine,
+    },
+    lb::{
+        Backend, Backends, BalancerView, Fleet,
+        backends::{Author, EntryField, EntryOwner, EntryWrite},
+        fleet::{BalancerRecords, FloorAnswers, PoolChange},
+    },
+    util::{clock, shown},
+};
+
+/// A node that has just started gets this long to learn an entry before it writes a new one. If only agents of an earlier
+/// release hold the entry, nobody could merge the two.
+const SYNC_WITHIN: Duration = Duration::from_secs(2);
+
+pub(super) struct EntryEdit {
+    pub(super) order: EntryOrder,
+    pub(super) who: String,
+    pub(super) below_floor: bool,
+}
+
+pub(super) enum EntryOrder {
+    /// Sets the fields that the entry has, and sets or removes these labels.
+    Add(Backend, BTreeMap<String, Option<String>>),
+    /// Sets the reason, or enables the backend.
+    Disable(Option<String>),
+    Weight(Option<u32>),
+}
+
+impl EntryEdit {
+    pub(super) fn switches_off(&self, fleet: &Fleet, name: &str) -> bool {
+        self.write_for(fleet, name).is_ok_and(|write| write.switches_off())
+    }
+
+    fn write_for(&self, fleet: &Fleet, name: &str) -> Result<EntryWrite, Refusal> {
+        Backends::check_name(name)?;
+        let old = fleet.backends().listing(name);
+        let mut write = EntryWrite { name: name.into(), new: old.clone(), old, fields: Vec::new() };
+        let EntryWrite { new, fields, .. } = &mut write;
+        match &self.order {
+            EntryOrder::Add(values, labels) => add(&mut write, values, labels)?,
+            EntryOrder::Disable(why) => {
+                Backend { disabled: why.clone(), ..Backend::default() }.check_new()?;
+                new.entry.disabled.clone_from(why);
+                fields.push(EntryField::Disabled);
+            }
+            EntryOrder::Weight(weight) => {
+                new.operator_weight = *weight;
+                fields.push(EntryField::OperatorWeight);
+                // Only the weight of a file or a source outlasts `default`.
+                if weight.is_none()
+                    && (new.owner.is_hand() || fleet.backends().has_weight_of_unknown_origin(name))
+                {
+                    new.entry.weight = None;
+                    fields.push(EntryField::Weight);
+                }
+            }
+        }
+        let EntryWrite { old, new, fields, .. } = &mut write;
+        let author = Author { who: shown::beginning(&self.who, 120), at_ms: unix_millis(clock::wall_now()) };
+        if fields.contains(&EntryField::Disabled) {
+            new.disabled_by = Some(author.into());
+        } else if fields.contains(&EntryField::OperatorWeight) {
+            new.weight_by = Some(author.into());
+        }
+        new.entry.below_floor = new.is_off() && (old.entry.below_floor || self.below_floor);
+        if new.entry.below_floor != old.entry.below_floor {
+            fields.push(EntryField::BelowFloor);
+        }
+        Ok(write)
+    }
+}
+
+fn add(
+    write: &mut EntryWrite,
+    values: &Backend,
+    labels: &BTreeMap<String, Option<String>>,
+) -> Result<(), Refusal> {
+    let mut given = write.old.clone();
+    given.entry = Backend { labels: given.entry.labels, ..values.clone() };
+    given.entry.labels.retain(|name| !labels.contains_key(name));
+    given.entry.labels.extend(labels.iter().filter_map(|(name, text)| Some((name.clone(), text.clone()?))));
+    given.entry.check_new()?;
+    values.check_typed().map_err(|(_, fault)| fault)?;
+    // A file or a source would take a declared weight back.
+    given.operator_weight = if given.owner.is_hand() { None } else { values.weight };
+    let fields = [
+        (EntryField::Address, values.address.is_some()),
+        (EntryField::Weight, values.weight.is_some() && given.owner.is_hand()),
+        (EntryField::OperatorWeight, values.weight.is_some()),
+        (EntryField::Zone, values.zone.is_some()),
+        (EntryField::Pool, values.pool.is_some()),
+        (EntryField::Labels, !labels.is_empty()),
+    ];
+    for (field, _) in fields.into_iter().filter(|(_, is_given)| *is_given) {
+        field.copy(&given, &mut write.new);
+        write.fields.push(field);
+    }
+    if write.fields.is_empty() {
+        return Err(Refusal::Fault(
+            "nothing to add; give an address, a weight, a zone, a pool or a label".into(),
+        ));
+    }
+    Ok(())
+}
+
+/// Writes the fields even if this node has these values already: it may have missed a later order.
+pub(super) async fn edit(
+    service: &Service,
+    targets: &[OrderTarget],
+    floors: FloorAnswers,
+    edit: &EntryEdit,
+) -> Result<ForEach<EntryChange>, Refusal> {
+    let cluster = service.cluster();
+    let fleet = service.fleet()?;
+    if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
+        let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
+    }
+    let writes =
+        targets.iter().map(|target| edit.write_for(fleet, &target.key)).collect::<Result<Vec<_>, _>>()?;
+    // A full list must not keep an operator from switching a backend off.
+    if matches!(edit.order, EntryOrder::Add(..)) {
+        fleet.backends().check_room(&writes)?;
+    }
+    let mut change = PoolChange::of(&writes, false);
+    let off = targets.iter().zip(&writes).filter(|(_, write)| write.switches_off());
+    change.taken = targets::taking(off.map(|(target, _)| target)).taken;
+    let passed = floor::check(service, &change, floors, edit.below_floor).await?;
+    if edit.below_floor {
+        for (name, _) in &change.removed {
+            fleet.waive_floor(name)?;
+        }
+    }
+    list_plan::commit(service, fleet, &writes, &edit.who)?;
+    // Scripts add thousands of backends in a row.
+    let known = match edit.order {
+        EntryOrder::Add(..) => service.shared.pools.records(cluster, fleet),
+        _ => BalancerRecords::of(cluster, fleet).into(),
+    };
+    let ignoring = balancers::ignoring(&known, cluster, fleet);
+    let weighing = match edit.order {
+        EntryOrder::Weight(Some(1..)) => Some(obeying_balancers(service, fleet, &ignoring).await?),
+        _ => None,
+    };
+    let mut answers = Vec::new();
+    for write in &writes {
+        let name = &write.name;
+        let view = fleet.look(name);
+        let entry = fleet.backends().get(name).unwrap_or_default();
+        let mut notes = notes(service, fleet, write);
+        if let Some(balancers) = &weighing {
+            notes.extend(fleet.shares(balancers, name));
+        }
+        answers.push(EntryChange {
+            backend: name.clone(),
+            changed: entry != write.old.effective(),
+            entry,
+            state: view.state,
+            held: view.held,
+            notes,
+        });
+    }
+    Ok(for_each(fleet, answers, passed, ignoring))
+}
+
+/// The balancers at which a new weight takes effect now, by node.
+async fn obeying_balancers(
+    service: &Service,
+    fleet: &Fleet,
+    ignoring: &IgnoringNodes,
+) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
+    let mut nodes = service.shared.everywhere.ask(fleet).await?.nodes.clone();
+    nodes.retain(|node, _| !ignoring.observing.contains(node) && !ignoring.frozen.contains(node));
+    for balancers in nodes.values_mut() {
+        balancers.retain(|_, view| view.fault.is_none());
+    }
+    Ok(nodes)
+}
+
+fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
+    use EntryField::{Address, Labels, Pool, Zone};
+    let left =
+        |pool| format!("it has left pool {}: to keep it in several, give --pool for each", shown::bare(pool));
+    let is_left = |old: &&str| write.new.entry.pools().all(|new| new != *old);
+    let mut notes: Vec<_> = write.old.entry.pools().filter(is_left).map(left).collect();
+    if write.fields.contains(&Pool) {
+        for pool in write.new.entry.pools() {
+            if service.shared.pools.lacks(service.cluster(), fleet, pool) {
+                notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
+            }
+        }
+    }
+    let changed = write.old.differences(&write.new);
+    if !changed.iter().any(|field| matches!(field, Address | Zone | Pool | Labels)) {
+        return notes;
+    }
+    match &write.new.owner {
+        EntryOwner::Hand => {}
+        EntryOwner::File => {
+            notes.push("a file declares it: change that too, or the next apply undoes this".into());
+        }
+        EntryOwner::Source(source) => {
+            notes.push(format!("source {} keeps it, and will undo this", shown::bare(source)));
+        }
+    }
+    notes
+}
+
+/// Applies the limits of the list to a record of `phalanx set`.
+pub(super) fn check_room_for_record(
+    service: &Service,
+    name: &str,
+    value: &serde_json::Value,
+) -> Result<(), String> {
+    let (Ok(fleet), Ok(entry)) = (service.fleet(), Backend::deserialize(value)) else { return Ok(()) };
+    let old = fleet.backends().listing(name);
+    let new = entry.into();
+    fleet.backends().check_room(&[EntryWrite { name: name.into(), fields: old.differences(&new), old, new }])
+}
+
+pub(super) async fn remove(
+    service: &Service,
+    name: &str,
+    who: &str,
+    below_floor: bool,
+) -> Result<EntryRemoval, Refusal> {
+    let cluster = service.cluster();
+    let fleet = service.fleet()?;
+    if fleet.backends().get(name).is_none() && !fleet.has_synced() {
+        let _ = cluster.wait_synced(SYNC_WITHIN).await; // the entry may still come
+    }
+    let listed = fleet.backends().get(name);
+    // A balancer may still hold an entry that is no longer listed.
+    let is_held = listed.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
+    if listed.is_none() && !is_held {
+        check_not_configured(service, fleet, name).await?;
+        targets::check_no_node(service, name)?;
+        let near = targets::near(name, fleet.backends().all().keys());
+        if !fleet.is_current() {
+            return Err(Refusal::UnknownHere { backend: name.into(), near });
+        }
+        return Err(Refusal::Unknown { backend: name.into(), near, can_force: false });
+    }
+    let change = PoolChange { removed: vec![(name.into(), None)], ..PoolChange::default() };
+    let floor::Passed { emptied, silent } =
+        floor::check(service, &change, FloorAnswers::default(), below_floor).await?;
+    let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
+    if below_floor {
+        fleet.remove_below_floor(name)?;
+    } else {
+        fleet.backends().remove(name)?;
+    }
+    for line in lines {
+        line.note_author(cluster, who);
+    }
+    Ok(EntryRemoval { backend: name.into(), removed: listed, emptied, silent })
+}
+
+/// Fails if a backend that the list lacks is a server of a balancer's own configuration.
+async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
+    let seen = service.shared.everywhere.ask(fleet).await?;
+    let has_server = |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
+    let owners = seen.balancers().filter(|(.., view)| has_server(view));
+    let places: Vec<_> =
+        owners.map(|(node, balancer, _)| format!("{node}/{}", shown::bare(balancer))).collect();
+    if places.is_empty() {
+        return Ok(());
+    }
+    let shown = shown::bare(name);
+    let error = format!(
+        "{shown} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \
+         remove it there, or switch it off with phalanx disable {shown}",
+        shown::listed(places)
+    );
+    Err(Refusal::Mistaken { backend: name.into(), error })
+}

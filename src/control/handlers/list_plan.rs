@@ -1,0 +1,74 @@
+//! Turns declarations into writes of the shared list that keep the operators' orders.
+
+use crate::{
+    Error,
+    control::{Service, status::journal::OrderLine},
+    lb::{
+        Backend, Fleet,
+        backends::{EntryOwner, EntryWrite, Listing},
+    },
+    util::clock,
+};
+
+/// The most writes of one step whose log lines name their author. Each note is a record that every node keeps for an hour.
+pub(super) const NOTED_MAX: usize = 100;
+
+/// Whether an entry says more than an order on a backend of a balancer's own configuration does.
+pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
+    let Backend { address, zone, pool, labels, weight, .. } = &listing.entry;
+    let has_place = address.is_some() || zone.is_some() || pool.is_some();
+    has_place || !labels.is_empty() || (weight.is_some() && !listing.owner.is_hand())
+}
+
+/// The write that gives an entry its declared fields, unless it has them.
+pub(in crate::control) fn declare(
+    fleet: &Fleet,
+    name: &str,
+    old: Listing,
+    entry: Backend,
+    owner: &EntryOwner,
+) -> Option<EntryWrite> {
+    let entry = Backend { disabled: old.entry.disabled.clone(), below_floor: old.entry.below_floor, ..entry };
+    if entry == old.entry && (old.owner == *owner || (old.owner.is_hand() && *owner == EntryOwner::File)) {
+        return None;
+    }
+    let may_be_order =
+        entry.weight != old.entry.weight && fleet.backends().has_weight_of_unknown_origin(name);
+    let operator_weight = if may_be_order { old.weight() } else { old.operator_weight };
+    let mut new = Listing { entry, operator_weight, owner: owner.clone(), ..old.clone() };
+    new.entry.below_floor &= new.is_off();
+    Some(EntryWrite { name: name.into(), fields: old.differences(&new), old, new })
+}
+
+/// The write that takes a backend off the list. An order that switches it off stays, because the backend may return, or
+/// may be in a balancer's own configuration.
+pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
+    let mut new = Listing { entry: Backend::default(), owner: EntryOwner::Hand, ..old.clone() };
+    if new.operator_weight != Some(0) {
+        new.operator_weight = None;
+    }
+    new.entry.disabled.clone_from(&old.entry.disabled);
+    new.entry.below_floor = old.entry.below_floor && new.is_off();
+    let fields = if new.is_off() { old.differences(&new) } else { Vec::new() };
+    EntryWrite { name: name.into(), old, new, fields }
+}
+
+/// Performs the writes in one step, and tells all nodes their author.
+pub(in crate::control) fn commit(
+    service: &Service,
+    fleet: &Fleet,
+    writes: &[EntryWrite],
+    who: &str,
+) -> Result<(), Error> {
+    if writes.is_empty() {
+        return Ok(());
+    }
+    let began = clock::wall_now();
+    fleet.backends().write_all(writes)?;
+    for EntryWrite { name, old, new, .. } in writes.iter().take(NOTED_MAX) {
+        for line in OrderLine::of_entry(name, &old.effective(), &new.effective()) {
+            line.at(began).note_author(service.cluster(), who);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,14 @@
+//! Handlers for control requests. `dispatch` passes each request to its handler.
+
+mod apply;
+mod backends;
+pub(super) mod balancers;
+pub(super) mod dispatch;
+mod drains;
+mod floor;
+pub(super) mod limits;
+mod list_edits;
+pub(super) mod list_plan;
+pub(super) mod roll;
+pub(super) mod targets;
+mod watching;

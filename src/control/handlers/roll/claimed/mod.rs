@@ -1,0 +1,355 @@
+//! Takes the steps of a roll that has its claim: those up to the backend's return here, and the later ones in `review`.
+
+mod review;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{
+    claim::WrittenClaim,
+    closing::{self, Closing},
+    endpoints::RollScope,
+    messages::{RollAnswer, RollStep, RollTerms, RollTurn, RollVerdict, TurnStanding},
+    plan, room,
+    survey::{FoundTurn, Survey},
+};
+use crate::{
+    NodeId,
+    control::{
+        Service,
+        handlers::{
+            drains::{self, Strictness},
+            targets::{OrderTarget, Purpose},
+        },
+        messages::refusal::Refusal,
+        status::journal::{OrderLine, drain_key},
+    },
+    lb::{
+        Drain, DrainAnswer, DrainView, Order,
+        roll_claim::{RollClaim, is_of_roll},
+    },
+    util::shown::{self, listed},
+};
+
+/// The roll that a client's connection has claimed.
+pub(in crate::control) struct ClaimedRoll {
+    service: Service,
+    terms: RollTerms,
+    scope: RollScope,
+    claim: WrittenClaim,
+    /// The turns that have had room, by their word.
+    turns: BTreeMap<String, BegunTurn>,
+    /// The number of turns that have had room or were skipped.
+    begun: usize,
+}
+
+struct BegunTurn {
+    found: FoundTurn,
+    targets: Vec<OrderTarget>,
+    phase: TurnPhase,
+    closing: Option<Closing>,
+    /// The client has asked for the addresses, so it will also ask for a review.
+    has_read_addresses: bool,
+    /// The value of `begun` when the client was last told to check the backend.
+    checked_at: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TurnPhase {
+    /// The backend has the roll's drain, or is about to get it.
+    Out,
+    Undrained,
+    /// Every balancer has used the backend, and the client still checks it.
+    OnTrial,
+    Done,
+    /// The backend went down after its return, and the client has been told.
+    Failed,
+}
+
+impl ClaimedRoll {
+    pub(super) fn begin(
+        service: &Service,
+        terms: RollTerms,
+        scope: RollScope,
+        claim: WrittenClaim,
+    ) -> Result<Self, Refusal> {
+        let mut roll =
+            Self { service: service.clone(), terms, scope, claim, turns: BTreeMap::new(), begun: 0 };
+        roll.share()?;
+        Ok(roll)
+    }
+
+    pub(super) async fn step(&mut self, step: RollStep, word: &str) -> Result<RollAnswer, Refusal> {
+        let lost = self.claim.why_lost();
+        let answer = match (step, &lost) {
+            // These take nothing out and put nothing in that another roll could object to.
+            (RollStep::Withdraw, _) => self.withdraw(word)?,
+            (RollStep::InUse, _) => self.in_use(word).await?,
+            (RollStep::Review, _) => self.review(word).await?,
+            (_, Some(why)) => RollAnswer::stopped(why.clone()),
+            (RollStep::Room, None) => self.room(word).await?,
+            (RollStep::Drain, None) => self.drain(word)?,
+            (RollStep::Drained, None) => self.drained(word).await?,
+            (RollStep::Addresses, None) => self.addresses(word).await?,
+            (RollStep::Undrain, None) => self.undrain(word).await?,
+            (RollStep::Renew, None) => RollAnswer::passed(),
+        };
+        if lost.is_none() {
+            self.share()?;
+        }
+        Ok(answer)
+    }
+
+    async fn room(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+        let service = self.service.clone();
+        let survey = Survey::take(&service).await?;
+        if let Some(gap) = survey.gap(&self.claim.get().pools) {
+            return Ok(RollAnswer::waiting(gap));
+        }
+        if let Some(answer) = self.stop_for_failed(&survey) {
+            return Ok(answer);
+        }
+        let Some(found) = survey.turn(word, &self.scope)? else {
+            return Ok(self.skip("it has been removed"));
+        };
+        if let Some(gap) = found.gap() {
+            return Ok(RollAnswer::waiting(gap));
+        }
+        if let TurnStanding::Skipped { why } = &found.turn.standing {
+            return Ok(self.skip(why));
+        }
+        if let Some(pool) = found.pools().difference(&self.claim.get().pools).next() {
+            return Ok(RollAnswer::stopped(format!("{word} has joined pool {pool} since the roll began")));
+        }
+        let targets = plan::resolve(&service, &found.words, Purpose::Give { force: false }).await?;
+        if found.needs_room() {
+            // The orders of the current turns may not have reached every balancer yet.
+            let out =
+                self.turns.values().filter(|it| matches!(it.phase, TurnPhase::Out | TurnPhase::Undrained));
+            let all: Vec<_> = out.flat_map(|turn| &turn.targets).chain(&targets).cloned().collect();
+            if let Some(why) = room::lack_of_room(&service, &all, &self.terms).await? {
+                return Ok(RollAnswer::waiting(why));
+            }
+        }
+        let turns = vec![found.turn.clone()];
+        self.begun += 1;
+        let turn = BegunTurn {
+            found,
+            targets,
+            phase: TurnPhase::Out,
+            closing: None,
+            has_read_addresses: false,
+            checked_at: self.begun,
+        };
+        self.turns.insert(word.into(), turn);
+        Ok(RollAnswer { turns, ..RollAnswer::passed() })
+    }
+
+    fn skip(&mut self, why: &str) -> RollAnswer {
+        self.begun += 1;
+        RollAnswer::new(RollVerdict::Skipped, why)
+    }
+
+    /// Takes a backend out, for its deploy or because it has failed after its return.
+    fn drain(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+        self.give_orders(&self.turn(word)?.targets)?;
+        let closing = self.close_after().map(Closing::begin);
+        let turn = self.turn_mut(word)?;
+        turn.phase = TurnPhase::Out;
+        turn.closing = closing;
+        Ok(RollAnswer::passed())
+    }
+
+    /// Gives the roll's orders, in place of those that earlier rolls have left.
+    fn give_orders(&self, targets: &[OrderTarget]) -> Result<(), Refusal> {
+        let fleet = self.service.fleet()?;
+        for OrderTarget { key, pools, .. } in targets {
+            let pool = fleet.backends().get(key).and_then(|entry| entry.pool).unwrap_or_default();
+            let mut drain = Drain::new(pool, self.claim.get().author(), &self.terms.why);
+            drain.close_after = self.close_after();
+            drain.pools.clone_from(pools);
+            fleet.drains().replace(key, drain, &self.order_keys(key, is_of_roll)?)?;
+        }
+        Ok(())
+    }
+
+    async fn drained(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+        if let Some(answer) = self.stop_if_undrained(word)? {
+            return Ok(answer);
+        }
+        let mut passed = RollAnswer::passed();
+        let mut open = Vec::new();
+        let strictness = Strictness { of_lost_nodes: true, of_old_workers: self.terms.strict };
+        for target in &self.turn(word)?.targets {
+            let view = self.service.fleet()?.drains().status(&target.key);
+            if !view.unconfirmed.is_empty() {
+                return Ok(RollAnswer::stopped(format!(
+                    "{} is lost, and may still send {word} requests: start its agent, or run phalanx forget if its \
+                     balancer is gone",
+                    listed(view.unconfirmed.iter().map(NodeId::as_str))
+                )));
+            }
+            let report = drains::report(&self.service, strictness, target, &view, None).await;
+            passed.notes.extend(report.progress.notes());
+            match report.answer() {
+                DrainAnswer::Drained => {}
+                DrainAnswer::Unknown { because } => open.push((target.key.clone(), view, because)),
+                DrainAnswer::Open { .. } => {
+                    let why = report.progress.still_open() + self.advice_on(&view);
+                    open.push((target.key.clone(), view, why));
+                }
+            }
+        }
+        if let Some((.., why)) = open.first() {
+            let drains = open.iter().map(|(key, view, _)| (key.as_str(), view));
+            let Some(notes) = self.cut_short(word, drains.collect()).await? else {
+                return Ok(RollAnswer::waiting(why));
+            };
+            passed.is_cut_short = !notes.is_empty();
+            passed.notes.extend(notes);
+        }
+        if self.extend_drain(word).await? {
+            return Ok(RollAnswer::waiting("it has got another backend"));
+        }
+        Ok(passed)
+    }
+
+    const fn advice_on(&self, view: &DrainView) -> &'static str {
+        if view.open > 0 && self.terms.then_close.is_none() { "; --then-close limits this wait" } else { "" }
+    }
+
+    /// Says what is open, if the time of `--then-close` is over and only open connections hold these drains.
+    async fn cut_short(
+        &mut self,
+        word: &str,
+        drains: Vec<(&str, &DrainView)>,
+    ) -> Result<Option<Vec<String>>, Refusal> {
+        let fleet = self.service.fleet()?;
+        if !self.turn(word)?.closing.as_ref().is_some_and(Closing::is_near) || !fleet.is_current() {
+            return Ok(None);
+        }
+        let seen = self.service.shared.everywhere.ask(fleet).await?;
+        let notes: Option<Vec<_>> = drains
+            .iter()
+            .map(|(key, view)| closing::still_open(key, view, &seen, self.terms.strict))
+            .collect();
+        let closing = self.turn_mut(word)?.closing.as_mut();
+        if closing.is_some_and(|closing| closing.is_over(notes.is_some())) {
+            return Ok(notes.map(|notes| notes.concat()));
+        }
+        Ok(None)
+    }
+
+    /// Drains the backends that a turn's host has got meanwhile. Returns whether there are any.
+    async fn extend_drain(&mut self, word: &str) -> Result<bool, Refusal> {
+        let turn = self.turn(word)?;
+        let mut new = plan::resolve(&self.service, &turn.found.words, Purpose::Extend).await?;
+        new.retain(|new| turn.targets.iter().all(|target| target.key != new.key));
+        if new.is_empty() {
+            return Ok(false);
+        }
+        let closing = self.close_after().map(Closing::begin);
+        let turn = self.turn_mut(word)?;
+        turn.targets.extend_from_slice(&new);
+        turn.closing = closing;
+        self.give_orders(&new)?;
+        Ok(true)
+    }
+
+    async fn addresses(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+        if let Some(answer) = self.stop_if_undrained(word)? {
+            return Ok(answer);
+        }
+        if !std::mem::replace(&mut self.turn_mut(word)?.has_read_addresses, true) {
+            self.service.shared.everywhere.clear().await; // the reports are from before the deploy
+        }
+        let found = &self.turn(word)?.found;
+        let survey = Survey::take(&self.service).await?;
+        if let Some(gap) = survey.gap(&found.pools()) {
+            return Ok(RollAnswer::waiting(gap));
+        }
+        let endpoints = survey.endpoints(found, &self.scope)?;
+        if endpoints.accepted.is_empty() || endpoints.unresolved.is_some() {
+            let why = endpoints.refused.first().map_or("no address of it is known now", String::as_str);
+            return Ok(RollAnswer::waiting(why));
+        }
+        let turns = vec![RollTurn { endpoints: endpoints.accepted, ..found.turn.clone() }];
+        Ok(RollAnswer { turns, ..RollAnswer::passed() })
+    }
+
+    async fn undrain(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+        if let Some(answer) = self.stop_if_undrained(word)? {
+            return Ok(answer);
+        }
+        self.end_orders(word)?;
+        self.turn_mut(word)?.phase = TurnPhase::Undrained;
+        self.service.shared.everywhere.clear().await;
+        Ok(RollAnswer::passed())
+    }
+
+    fn withdraw(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+        if self.turn(word)?.found.turn.standing == TurnStanding::Inherited {
+            return Ok(RollAnswer::new(RollVerdict::Skipped, "an earlier roll has left it drained"));
+        }
+        self.end_orders(word)?;
+        self.turns.remove(word);
+        Ok(RollAnswer::passed())
+    }
+
+    /// The answer that stops the roll if a backend that should be out lacks one of the roll's orders.
+    fn stop_if_undrained(&self, word: &str) -> Result<Option<RollAnswer>, Refusal> {
+        let turn = self.turn(word)?;
+        if turn.phase != TurnPhase::Out {
+            return Ok(None);
+        }
+        for OrderTarget { key, .. } in &turn.targets {
+            if self.own_order_keys(key)?.is_empty() {
+                let answer = RollAnswer::stopped(format!("somebody has ended the drain of {key}"));
+                return Ok(Some(RollAnswer { is_undrained: true, ..answer }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Ends the roll's own orders for a turn.
+    fn end_orders(&self, word: &str) -> Result<(), Refusal> {
+        for OrderTarget { key, .. } in &self.turn(word)?.targets {
+            let line = OrderLine::undrain(key);
+            self.service.fleet()?.drains().end(&self.own_order_keys(key)?)?;
+            line.note_author(self.service.cluster(), &self.claim.get().author());
+        }
+        Ok(())
+    }
+
+    fn own_order_keys(&self, target: &str) -> Result<Vec<String>, Refusal> {
+        self.order_keys(target, |order| self.claim.get().has_given(order))
+    }
+
+    fn order_keys(&self, target: &str, is_meant: impl Fn(&Order) -> bool) -> Result<Vec<String>, Refusal> {
+        let orders = self.service.fleet()?.drains().status(target).orders;
+        Ok(orders.iter().filter(|order| is_meant(order)).map(|order| drain_key(target, order)).collect())
+    }
+
+    fn close_after(&self) -> Option<Duration> {
+        self.terms.then_close.map(Duration::from_millis)
+    }
+
+    fn turn(&self, word: &str) -> Result<&BegunTurn, String> {
+        self.turns.get(word).ok_or_else(|| no_turn(word))
+    }
+
+    fn turn_mut(&mut self, word: &str) -> Result<&mut BegunTurn, String> {
+        self.turns.get_mut(word).ok_or_else(|| no_turn(word))
+    }
+
+    /// Renews the claim, with the roll's progress.
+    fn share(&mut self) -> Result<(), Refusal> {
+        let current = self.turns.iter().filter(|(_, turn)| turn.phase != TurnPhase::Done);
+        let backends = current.map(|(word, _)| word.clone()).collect();
+        let claim = RollClaim { is_running: true, backends, begun: self.begun, ..self.claim.get().clone() };
+        Ok(self.claim.renew(claim)?)
+    }
+}
+
+fn no_turn(word: &str) -> String {
+    format!("{} has no turn; ask for room first", shown::bare(word))
+}

@@ -1,0 +1,222 @@
+//! Chooses the addresses that a roll's commands get.
+//!
+//! A command runs with the operator's rights, and any member can report a server. So in a pool of the shared list, only the
+//! list chooses a host.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
+
+use super::messages::RollEndpoint;
+use crate::{
+    control::{
+        messages::refusal::Refusal,
+        selection::{AddressOrigin, KnownServer},
+    },
+    lb::Fleet,
+    util::shown::{self, bare},
+};
+
+/// The pools from which a roll takes its backends.
+#[derive(Default)]
+pub(super) struct RollScope {
+    /// The pool that the user has named.
+    pub(super) pool: Option<String>,
+    /// The pools that the shared list had when the roll began. A deploy may change the list.
+    pub(super) listed_pools: BTreeSet<String>,
+}
+
+impl RollScope {
+    pub(super) fn new(fleet: &Fleet, pool: Option<String>) -> Self {
+        let pools = fleet.backends().select(|_, it| {
+            it.entry.address.as_ref()?;
+            Some(it.entry.pools().map(str::to_owned).collect::<Vec<_>>())
+        });
+        Self { pool, listed_pools: pools.into_iter().flatten().collect() }
+    }
+
+    pub(super) fn has(&self, known: &KnownServer) -> bool {
+        self.pool.as_ref().is_none_or(|pool| known.server.pool == *pool)
+    }
+
+    fn is_listed(&self, known: &KnownServer) -> bool {
+        known.origin == AddressOrigin::List || self.listed_pools.contains(&known.server.pool)
+    }
+}
+
+/// The addresses of a turn's servers.
+#[derive(Default)]
+pub(super) struct TurnEndpoints {
+    /// The addresses in the roll's own pool come first, and `--run` gets the very first. Empty if that pool has none.
+    pub(super) accepted: Vec<RollEndpoint>,
+    /// The reasons for which no command gets the other addresses.
+    pub(super) refused: BTreeSet<String>,
+    /// A listed host whose first lookup has not ended, so that it cannot be judged yet.
+    pub(super) unresolved: Option<String>,
+}
+
+impl TurnEndpoints {
+    pub(super) fn of(servers: &[&KnownServer], scope: &RollScope, fleet: &Fleet) -> Result<Self, Refusal> {
+        let mut found = Self::default();
+        let mut servers = servers.to_vec();
+        // Listed servers come first, because they decide on the hosts of the others.
+        servers.sort_by_key(|known| known.origin);
+        let is_guarded = servers.iter().any(|known| scope.has(known) && scope.is_listed(known));
+        let mut ranked = Vec::new();
+        let mut listed_hosts = BTreeSet::new();
+        for known in servers {
+            let Some(endpoint) = endpoint_of(known) else { continue };
+            let accepted = if known.origin == AddressOrigin::List {
+                found.test_networks(endpoint, fleet)
+            } else if scope.is_listed(known) {
+                found.refuse(
+                    &endpoint,
+                    &format!("the shared list of pool {} lacks it", bare(&known.server.pool)),
+                )
+            } else if is_guarded {
+                found.test_host(endpoint, known, &listed_hosts)
+            } else {
+                Some(endpoint)
+            };
+            let Some(endpoint) = accepted else { continue };
+            check_for_shell(&endpoint)?;
+            if known.origin == AddressOrigin::List {
+                listed_hosts.insert(endpoint.host.clone());
+            }
+            ranked.push((!scope.has(known), known.origin, endpoint));
+        }
+        ranked.sort();
+        if ranked.first().is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool) {
+            let mut seen = BTreeSet::new();
+            found.accepted = ranked.into_iter().map(|(.., endpoint)| endpoint).collect();
+            found.accepted.retain(|endpoint| seen.insert(endpoint.clone()));
+        }
+        Ok(found)
+    }
+
+    fn test_networks(&mut self, endpoint: RollEndpoint, fleet: &Fleet) -> Option<RollEndpoint> {
+        match fleet.allows_address(&endpoint.address) {
+            Some(true) => Some(endpoint),
+            Some(false) => self.refuse(&endpoint, "it is not within this node's backend-networks"),
+            None => {
+                self.unresolved = Some(endpoint.host);
+                None
+            }
+        }
+    }
+
+    /// Accepts a server of a balancer's own pool if it is on a listed host of the turn.
+    fn test_host(
+        &mut self,
+        endpoint: RollEndpoint,
+        known: &KnownServer,
+        listed_hosts: &BTreeSet<String>,
+    ) -> Option<RollEndpoint> {
+        if listed_hosts.contains(&endpoint.host) {
+            return Some(endpoint);
+        }
+        // The balancer alone says that its host name leads to the listed address, so the command gets that address.
+        match known.server.address.filter(|address| listed_hosts.contains(&address.ip().to_string())) {
+            Some(address) => Some(RollEndpoint {
+                host: address.ip().to_string(),
+                address: address.to_string(),
+                ..endpoint
+            }),
+            None => self.refuse(&endpoint, "the shared list does not have its host"),
+        }
+    }
+
+    fn refuse(&mut self, endpoint: &RollEndpoint, why: &str) -> Option<RollEndpoint> {
+        let RollEndpoint { name, address, .. } = endpoint;
+        self.refused.insert(format!(
+            "no command runs for {} at {}, because {why}",
+            bare(name),
+            bare(address)
+        ));
+        None
+    }
+}
+
+fn endpoint_of(known: &KnownServer) -> Option<RollEndpoint> {
+    let address = known.address.clone()?;
+    let host = host_of(&address)?;
+    // Balancers give a server of DNS different names, so its address stands in.
+    let name = if known.server.is_dynamic { address.clone() } else { known.server.name.clone() };
+    Some(RollEndpoint { name, host, address })
+}
+
+/// The host of `HOST:PORT`.
+pub(super) fn host_of(address: &str) -> Option<String> {
+    match address.parse::<SocketAddr>() {
+        Ok(address) => Some(address.ip().to_string()),
+        Err(_) => Some(address.rsplit_once(':')?.0.to_owned()),
+    }
+}
+
+/// Any member may have written a name, and `ssh` hands its arguments to another shell, however they were quoted here.
+fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
+    for text in [&endpoint.name, &endpoint.host, &endpoint.address] {
+        let is_address = text.parse::<SocketAddr>().is_ok() || text.parse::<IpAddr>().is_ok();
+        if !is_address && (text.starts_with('-') || !text.chars().all(is_plain)) {
+            return Err(Refusal::Fault(format!(
+                "backend {}: a shell or a command could misread {}; use only A-Z a-z 0-9 . _ : - in its name and \
+                 host, and no - in front",
+                shown::quoted(&endpoint.name),
+                shown::quoted(text)
+            )));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Cluster, Config,
+        control::selection::{KnownServers, by_name},
+        lb::{Backend, FleetRules, PoolServer},
+    };
+
+    /// The accepted addresses of the name `a`, which is listed in pool web, and which balancers report as `POOL ADDRESS [HOST]`.
+    fn accepted(listed: &str, reported: &[&str], pool: Option<&str>) -> (String, usize) {
+        let backend_networks = vec!["10.0.0.0/8".parse().unwrap()];
+        let rules = FleetRules { backend_networks, ..FleetRules::default() };
+        let fleet = Fleet::attach_with(&Cluster::new(Config::default()).unwrap(), rules).unwrap();
+        let entry = Backend { pool: Some("web".into()), ..Backend::at(listed) };
+        let mut known = KnownServers::default();
+        known.add_listed("a", &entry);
+        for text in reported {
+            let words: Vec<_> = text.split(' ').collect();
+            let host = words.get(2).map(|host| (*host).to_owned());
+            known.add(PoolServer { address: words[1].parse().ok(), host, ..by_name(words[0], "a") }, &entry);
+        }
+        let scope =
+            RollScope { pool: pool.map(Into::into), listed_pools: ["web".into(), "db".into()].into() };
+        let Ok(found) = TurnEndpoints::of(&known.named("a"), &scope, &fleet) else { unreachable!() };
+        let addresses: Vec<_> = found.accepted.into_iter().map(|endpoint| endpoint.address).collect();
+        (addresses.join(" "), found.refused.len())
+    }
+
+    #[tokio::test]
+    async fn in_a_listed_pool_no_balancer_chooses_a_host() {
+        for (listed, reported, pool, addresses, refused) in [
+            ("10.0.0.1:80", "web 10.9.9.9:80", None, "10.0.0.1:80", 0),
+            ("10.0.0.1:80", "api 10.0.0.1:79", None, "10.0.0.1:80 10.0.0.1:79", 0),
+            ("10.0.0.1:80", "api 10.0.0.1:81 other.example", Some("web"), "10.0.0.1:80 10.0.0.1:81", 0),
+            ("10.0.0.1:80", "api 10.9.9.9:81", None, "10.0.0.1:80", 1),
+            ("10.0.0.1:80", "db 10.0.0.1:81", None, "10.0.0.1:80", 1),
+            ("10.0.0.1:80", "db 10.0.0.1:81", Some("db"), "", 1),
+            ("10.0.0.1:80", "api 10.0.0.1:81", Some("api"), "10.0.0.1:81 10.0.0.1:80", 0),
+            ("192.0.2.1:80", "api 192.0.2.1:81", None, "", 2),
+        ] {
+            assert_eq!(
+                accepted(listed, &[reported], pool),
+                (addresses.into(), refused),
+                "{reported} {pool:?}"
+            );
+        }
+    }
+}

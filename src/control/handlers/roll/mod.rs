@@ -1,0 +1,121 @@
+//! Handlers for the requests of `phalanx roll`. The client runs the commands and takes the steps in order.
+//!
+//! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns, `room` knows the floors,
+//! and `claim` keeps other rolls out. `claimed` takes the steps.
+
+mod claim;
+mod claimed;
+mod closing;
+mod endpoints;
+#[allow(missing_docs, reason = "docs/control-socket.md describes the requests")]
+pub(in crate::control) mod messages;
+mod plan;
+mod room;
+mod survey;
+
+use std::collections::BTreeSet;
+
+use self::{
+    claim::WrittenClaim,
+    endpoints::RollScope,
+    messages::{RollAnswer, RollStep, RollTerms, RollVerdict},
+    room::RoomOutlook,
+    survey::{FoundTurn, Survey},
+};
+pub(in crate::control) use self::{
+    claim::{left_drained, running},
+    claimed::ClaimedRoll,
+};
+use crate::{
+    control::{Service, messages::refusal::Refusal},
+    lb::{
+        Drain,
+        roll_claim::{Contest, RollClaim},
+    },
+    util::shown,
+};
+
+/// The most characters of a user's name in the author of a drain.
+const WHO_MAX: usize = 120;
+
+/// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
+pub(super) async fn plan(service: &Service, terms: &RollTerms) -> Result<RollAnswer, Refusal> {
+    let scope = RollScope::new(service.fleet()?, terms.pool.clone());
+    let (answer, pools) = planned(service, terms, &scope).await?;
+    let rivals = running(service.cluster()).into_iter().filter(|rival| !rival.pools.is_disjoint(&pools));
+    Ok(RollAnswer { notes: rivals.map(|rival| rival.progress()).collect(), ..answer })
+}
+
+/// Makes one attempt to claim the pools of a roll, which it puts into `claimed` if it wins.
+pub(super) async fn claim(
+    service: &Service,
+    terms: RollTerms,
+    claimed: &mut Option<ClaimedRoll>,
+) -> Result<RollAnswer, Refusal> {
+    claim::check_operator(service.cluster())?;
+    let scope = RollScope::new(service.fleet()?, terms.pool.clone());
+    let (answer, pools) = planned(service, &terms, &scope).await?;
+    if answer.verdict != RollVerdict::Passed {
+        return Ok(answer);
+    }
+    let who = shown::beginning(&terms.who, WHO_MAX);
+    let claim =
+        RollClaim { pools, who, why: terms.why.clone(), total: answer.turns.len(), ..RollClaim::default() };
+    let claim = WrittenClaim::write(service.cluster(), claim)?;
+    match claim.contest().await? {
+        Contest::Won => {
+            *claimed = Some(ClaimedRoll::begin(service, terms, scope, claim)?);
+            Ok(answer)
+        }
+        Contest::Undecided(why) => {
+            claim.back_off().await;
+            Ok(RollAnswer::waiting(why))
+        }
+        Contest::Lost(rival) => {
+            Ok(RollAnswer::stopped(format!("{}; wait for its end; nothing was changed", rival.progress())))
+        }
+    }
+}
+
+/// Answers `roll-step`.
+pub(in crate::control) async fn step(
+    roll: Option<&mut ClaimedRoll>,
+    step: RollStep,
+    word: &str,
+) -> Result<RollAnswer, Refusal> {
+    let roll = roll.ok_or_else(|| "this connection has no roll; send claim-roll first".to_owned())?;
+    roll.step(step, word).await
+}
+
+/// The answer with a roll's turns, and the pools that they touch.
+async fn planned(
+    service: &Service,
+    terms: &RollTerms,
+    scope: &RollScope,
+) -> Result<(RollAnswer, BTreeSet<String>), Refusal> {
+    Drain::new("", "", &terms.why).check()?;
+    // A node that is not in sync may lack a listed pool, which the scope would then leave to the balancers.
+    let was_current = service.fleet()?.is_current();
+    let survey = Survey::take(service).await?;
+    let found = plan::turns(service, &survey, terms, scope).await;
+    let pools: BTreeSet<_> = match &found {
+        Ok(turns) => turns.iter().flat_map(FoundTurn::pools).collect(),
+        Err(_) => [terms.pool.clone().unwrap_or_default()].into(),
+    };
+    if let Some(gap) = survey.gap(&pools).or_else(|| found.iter().flatten().find_map(FoundTurn::gap)) {
+        return Ok((RollAnswer::waiting(gap), BTreeSet::new()));
+    }
+    if !was_current {
+        return Ok((RollAnswer::waiting("this node has only now synced with its cluster"), BTreeSet::new()));
+    }
+    let turns = found?;
+    plan::check(service, &survey, &turns, terms).await?;
+    let mut warnings = plan::warnings(&survey, &turns);
+    match room::outlook(service, &turns, terms).await? {
+        RoomOutlook::Enough => {}
+        RoomOutlook::Lacking(why) => warnings.push(format!("the roll cannot finish as things stand: {why}")),
+        RoomOutlook::TooSmall(why) => return Ok((RollAnswer::stopped(why), BTreeSet::new())),
+    }
+    let turns = turns.into_iter().map(|found| found.turn).collect();
+    Ok((RollAnswer { turns, warnings, can_review: true, ..RollAnswer::passed() }, pools))
+}

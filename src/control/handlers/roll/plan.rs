@@ -1,0 +1,165 @@
+//! Puts the turns of a roll in order, and says what its user should know of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    endpoints::{RollScope, host_of},
+    messages::{RollTerms, TurnStanding},
+    survey::{FoundTurn, Survey},
+};
+use crate::{
+    control::{
+        Service,
+        handlers::targets::{self, Named, OrderTarget, Purpose, WORDS_MAX},
+        messages::refusal::Refusal,
+    },
+    lb::PoolServer,
+    util::shown::{bare, listed},
+};
+
+/// The turns in their order.
+pub(super) async fn turns(
+    service: &Service,
+    survey: &Survey<'_>,
+    terms: &RollTerms,
+    scope: &RollScope,
+) -> Result<Vec<FoundTurn>, Refusal> {
+    let pool = terms.pool.as_deref();
+    let mut words = terms.backends.clone();
+    if let Some(zone) = &terms.zone {
+        words.extend(targets::of_zone(service.fleet()?, zone)?);
+    }
+    let of_pool = pool.map(|pool| survey.words_of(pool)).transpose()?;
+    if words.is_empty() {
+        words.extend(of_pool.into_iter().flatten());
+        words.sort_by_cached_key(|word| numbered(word));
+    }
+    if words.is_empty() || words.len() > WORDS_MAX {
+        return Err(format!("a roll takes 1 to {WORDS_MAX} backends; name a pool, a zone or backends").into());
+    }
+    let mut turns = Vec::new();
+    let mut refused = Vec::new();
+    let mut owners = BTreeMap::<PoolServer, String>::new();
+    for word in &words {
+        let Some(found) = survey.turn(word, scope)? else {
+            if terms.backends.contains(word) {
+                return Err(unknown(service, word, pool).await);
+            }
+            continue;
+        };
+        if found.turn.endpoints.is_empty() {
+            refused.push(found);
+        } else if has_own_server(&found, &owners) {
+            assign_servers(&found, &mut owners)?;
+            turns.push(found);
+        }
+    }
+    turns.extend(refused.into_iter().filter(|found| has_own_server(found, &owners)));
+    if turns.is_empty() {
+        return Err(Refusal::Unknown {
+            backend: "in that zone and pool".into(),
+            near: None,
+            can_force: false,
+        });
+    }
+    turns.sort_by_key(|found| match found.turn.standing {
+        TurnStanding::Skipped { .. } => 0,
+        TurnStanding::Inherited => 1,
+        TurnStanding::Down => 2,
+        TurnStanding::Working => 3,
+    });
+    Ok(turns)
+}
+
+/// Refuses what a drain would refuse, such as an ambiguous name, and a floor for a pool that does not exist.
+pub(super) async fn check(
+    service: &Service,
+    survey: &Survey<'_>,
+    turns: &[FoundTurn],
+    terms: &RollTerms,
+) -> Result<(), Refusal> {
+    let pools = survey.pools();
+    if let Some(pool) = terms.min_ready_in.keys().find(|pool| !pools.contains(pool)) {
+        let near = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
+        return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
+    }
+    let words: BTreeSet<_> = turns.iter().flat_map(|found| &found.words).collect();
+    if !words.is_empty() {
+        resolve(service, words, Purpose::Give { force: false }).await?;
+    }
+    Ok(())
+}
+
+/// Names the addresses that no command gets, and the hosts on which a deploy may restart more than its turn.
+pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> {
+    let mut by_host = BTreeMap::<String, Vec<&PoolServer>>::new();
+    for known in survey.known.all() {
+        if let Some(host) = known.address.as_deref().and_then(host_of) {
+            by_host.entry(host).or_default().push(&known.server);
+        }
+    }
+    let mut warnings = Vec::new();
+    let mut shared = BTreeMap::new();
+    for found in turns.iter().filter(|it| !matches!(it.turn.standing, TurnStanding::Skipped { .. })) {
+        warnings.extend(found.refused.iter().cloned());
+        let Some((host, servers)) =
+            found.turn.endpoints.first().and_then(|it| by_host.get_key_value(&it.host))
+        else {
+            continue;
+        };
+        if !shared.contains_key(host) && servers.iter().any(|server| !found.servers.contains(server)) {
+            shared.insert(host, servers.iter().map(|server| bare(&server.name)).collect::<BTreeSet<_>>());
+        }
+    }
+    if let Some((host, names)) = shared.first_key_value() {
+        warnings.push(format!(
+            "{} share the host {host}, and are not drained together; if --run restarts the whole host, name the hosts \
+             instead: {}",
+            listed(names),
+            listed(shared.keys())
+        ));
+    }
+    warnings
+}
+
+pub(super) async fn resolve<'a>(
+    service: &Service,
+    words: impl IntoIterator<Item = &'a String>,
+    purpose: Purpose,
+) -> Result<Vec<OrderTarget>, Refusal> {
+    let mut words = words.into_iter().cloned();
+    let named = Named::new(words.next().unwrap_or_default(), words.collect(), None);
+    targets::resolve(service, &named, purpose).await.map_err(Refusal::without_force)
+}
+
+/// An earlier turn may have all servers of a later one, as with two entries for one address.
+fn has_own_server(found: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
+    found.servers.iter().any(|server| !owners.contains_key(server))
+}
+
+/// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.
+fn assign_servers(found: &FoundTurn, owners: &mut BTreeMap<PoolServer, String>) -> Result<(), Refusal> {
+    let word = &found.turn.backend;
+    for server in &found.servers {
+        // The end of one turn would end the other's drain.
+        if let Some(other) = owners.insert(server.clone(), word.clone()) {
+            let name = bare(&server.name);
+            return Err(format!("{other} and {word} both take {name} out; name their host instead").into());
+        }
+    }
+    Ok(())
+}
+
+async fn unknown(service: &Service, word: &str, pool: Option<&str>) -> Refusal {
+    let backend = match (targets::known(service, word, false).await, pool) {
+        (Err(refusal), _) => return refusal,
+        (Ok(()), Some(pool)) => format!("{word} in pool {pool}"),
+        (Ok(()), None) => format!("{word} with an address"),
+    };
+    Refusal::Unknown { backend, near: None, can_force: false }
+}
+
+/// The key by which `web-9` comes before `web-10`.
+fn numbered(word: &str) -> (String, usize, String) {
+    (word.trim_end_matches(|c: char| c.is_ascii_digit()).into(), word.len(), word.into())
+}

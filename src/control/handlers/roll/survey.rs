@@ -1,0 +1,298 @@
+//! Reads the servers of the list and of all balancers, and says which of them a turn takes out.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{
+    endpoints::{RollScope, TurnEndpoints},
+    messages::{RollTurn, TurnStanding},
+};
+use crate::{
+    control::{
+        Service,
+        handlers::{balancers::is_behind_hub, targets::near},
+        messages::refusal::Refusal,
+        selection::{
+            KnownServer, KnownServers, are_several_machines, by_name,
+            usage::{BackendUse, ServerUsage},
+        },
+        sources,
+        status::balancer_reports::BalancerReports,
+    },
+    lb::{BalancerView, Fleet, Order, PoolServer, are_apart, roll_claim::is_of_roll},
+    util::shown::{self, listed},
+};
+
+/// The servers of the fleet at one moment.
+pub(super) struct Survey<'a> {
+    service: &'a Service,
+    fleet: &'a Fleet,
+    seen: Arc<BalancerReports>,
+    pub(super) known: KnownServers,
+}
+
+/// A turn with all that it takes out.
+pub(super) struct FoundTurn {
+    pub(super) turn: RollTurn,
+    /// The word that means the turn's own servers.
+    own_word: String,
+    /// The words for its drain. They also cover the other names of its addresses, since those are the same processes.
+    pub(super) words: BTreeSet<String>,
+    pub(super) servers: BTreeSet<PoolServer>,
+    /// The pools and names of its own servers, which a deploy may give other addresses.
+    places: BTreeSet<(String, String)>,
+    /// Its servers in the pool that the user has named, if they are in use. Another pool cannot stand in for that one.
+    required: BTreeSet<PoolServer>,
+    pub(super) usage: ServerUsage,
+    /// The addresses that no command gets, each with the reason.
+    pub(super) refused: BTreeSet<String>,
+    /// A host that cannot be judged yet.
+    unresolved: Option<String>,
+}
+
+impl FoundTurn {
+    /// Whether a pool loses a working backend. That holds for an inherited turn whose earlier drain covers only a part.
+    pub(super) fn needs_room(&self) -> bool {
+        match self.turn.standing {
+            TurnStanding::Inherited => !self.usage.users.is_empty(),
+            _ => self.turn.standing == TurnStanding::Working,
+        }
+    }
+
+    pub(super) fn pools(&self) -> BTreeSet<String> {
+        self.servers.iter().map(|server| server.pool.clone()).collect()
+    }
+
+    /// Says why the turn's addresses are not known yet.
+    pub(super) fn gap(&self) -> Option<String> {
+        Some(format!("the lookup of {} has not ended", shown::bare(self.unresolved.as_ref()?)))
+    }
+}
+
+impl<'a> Survey<'a> {
+    pub(super) async fn take(service: &'a Service) -> Result<Self, Refusal> {
+        let fleet = service.fleet()?;
+        let seen = service.shared.everywhere.ask(fleet).await?;
+        let mut known = KnownServers::default();
+        for (name, entry) in fleet.backends().all() {
+            known.add_listed(&name, &entry);
+        }
+        for server in seen.balancers().flat_map(|(.., view)| servers_of(view)) {
+            if !server.is_dynamic || server.address.is_some() {
+                let entry = fleet.backends().get(&server.name).unwrap_or_default();
+                known.add(server, &entry);
+            }
+        }
+        Ok(Self { service, fleet, seen, known })
+    }
+
+    /// Says why the survey may lack a server or a balancer of these pools. The pool without a name stands for any.
+    pub(super) fn gap(&self, pools: &BTreeSet<String>) -> Option<String> {
+        if !self.fleet.is_current() {
+            return Some("this node is not in sync with its cluster".into());
+        }
+        let nodes = self.service.cluster().all_nodes();
+        if let Some(node) = self.seen.silent.iter().find(|node| !nodes.get(*node).is_some_and(is_behind_hub))
+        {
+            return Some(format!("{node} does not answer"));
+        }
+        self.seen.unread().find_map(|balancer| balancer.doubt_on(pools))
+    }
+
+    /// One word for each backend of a pool.
+    pub(super) fn words_of(&self, pool: &str) -> Result<BTreeSet<String>, Refusal> {
+        let word = |server: &PoolServer| match server.address {
+            Some(address) if server.is_dynamic => address.to_string(),
+            _ => server.name.clone(),
+        };
+        let servers = self.known.all().map(|known| &known.server);
+        let words: BTreeSet<_> = servers.filter(|server| server.pool == pool).map(word).collect();
+        if words.is_empty() {
+            let near = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
+            return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
+        }
+        Ok(words)
+    }
+
+    pub(super) fn pools(&self) -> BTreeSet<&String> {
+        self.known.all().map(|known| &known.server.pool).collect()
+    }
+
+    /// The turn that a word means, if it means a server in the roll's scope.
+    pub(super) fn turn(&self, word: &str, scope: &RollScope) -> Result<Option<FoundTurn>, Refusal> {
+        let own_word = match &scope.pool {
+            Some(pool) if are_several_machines(&self.known.named(word)) => format!("{pool}/{word}"),
+            _ => word.to_owned(),
+        };
+        let meant = self.known.meant_by(&own_word);
+        let Some(first) = meant.iter().find(|known| scope.has(known)) else { return Ok(None) };
+        let TurnEndpoints { accepted, refused, unresolved } = TurnEndpoints::of(&meant, scope, self.fleet)?;
+        if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
+            let name = shown::bare(&first.server.name);
+            return Err(format!("the address of {name} is not known; add it to the shared list").into());
+        }
+        let mut found = FoundTurn {
+            turn: RollTurn { backend: word.into(), endpoints: accepted, ..RollTurn::default() },
+            own_word,
+            words: BTreeSet::new(),
+            servers: meant.iter().map(|known| known.server.clone()).collect(),
+            places: meant.iter().filter(|known| !known.server.is_dynamic).map(|it| place_of(it)).collect(),
+            required: BTreeSet::new(),
+            usage: ServerUsage::default(),
+            refused,
+            unresolved,
+        };
+        if found.turn.endpoints.is_empty() {
+            found.turn.standing = TurnStanding::Skipped { why: self.why_refused(&found) };
+            return Ok(Some(found));
+        }
+        self.add_twins(&mut found, &meant);
+        found.usage = self.usage(&found.servers);
+        found.turn.standing = self.standing(&found);
+        let own = meant.iter().filter(|known| scope.has(known)).map(|known| known.server.clone()).collect();
+        if scope.pool.is_some() && self.usage(&own).is_used() {
+            found.required = own;
+        }
+        Ok(Some(found))
+    }
+
+    /// The present addresses of a turn that was found in an earlier survey.
+    pub(super) fn endpoints(&self, found: &FoundTurn, scope: &RollScope) -> Result<TurnEndpoints, Refusal> {
+        let mut servers = self.known.meant_by(&found.own_word);
+        for (pool, name) in &found.places {
+            servers.extend(self.known.named(name).into_iter().filter(|known| known.server.pool == *pool));
+        }
+        TurnEndpoints::of(&servers, scope, self.fleet)
+    }
+
+    /// Whether the list or a balancer still has a server of a turn.
+    pub(super) fn knows(&self, found: &FoundTurn) -> bool {
+        found.servers.iter().any(|server| !self.known.named(&server.name).is_empty())
+    }
+
+    /// Says who else keeps one of these servers out, by a drain or in the list.
+    pub(super) fn foreign_order(&self, servers: &BTreeSet<PoolServer>) -> Option<String> {
+        for key in keys_of(servers) {
+            let orders = self.fleet.drains().status(&key).orders;
+            if let Some(Order { drain, .. }) = orders.iter().find(|order| !is_of_roll(order)) {
+                let who = if drain.who.is_empty() { "somebody" } else { &drain.who };
+                return Some(with_reason(format!("{who} has drained {key}"), &drain.why));
+            }
+            if let Some(why) = self.fleet.backends().get(&key).unwrap_or_default().off() {
+                return Some(with_reason(format!("{key} is disabled"), why));
+            }
+        }
+        None
+    }
+
+    /// Whether a source drains one of these servers, which has left its registry.
+    pub(super) fn has_left_source(&self, servers: &BTreeSet<PoolServer>) -> bool {
+        let orders = |server: &PoolServer| self.fleet.drains().status(&server.name).orders;
+        servers.iter().flat_map(orders).any(|order| sources::has_given(&order))
+    }
+
+    /// The balancers' use of a turn that was found in an earlier survey.
+    pub(super) fn usage_of(&self, found: &FoundTurn) -> ServerUsage {
+        let mut usage = self.usage(&found.servers);
+        if !found.required.is_empty() {
+            let mut required = self.usage(&found.required);
+            required.failing.append(&mut usage.failing);
+            required.pending.append(&mut usage.pending);
+            return required;
+        }
+        usage
+    }
+
+    /// Whether some balancer is known to have one of these pools, even if it does not run.
+    pub(super) fn has_balancer_of(&self, pools: &BTreeSet<String>) -> bool {
+        self.seen.balancers().any(|(.., view)| view.pools.as_ref().is_some_and(|own| !own.is_disjoint(pools)))
+    }
+
+    fn usage(&self, servers: &BTreeSet<PoolServer>) -> ServerUsage {
+        let use_of = |name: &str| {
+            let view = self.fleet.look(name);
+            BackendUse { state: view.state, why: view.why, balancers: self.seen.of(name, None) }
+        };
+        let mut usage = ServerUsage::default();
+        usage.add(servers, &use_of);
+        usage
+    }
+
+    fn standing(&self, found: &FoundTurn) -> TurnStanding {
+        let FoundTurn { servers, usage, .. } = found;
+        if let Some(why) = self.foreign_order(servers) {
+            return TurnStanding::Skipped { why };
+        }
+        if keys_of(servers).iter().any(|key| !self.fleet.drains().status(key).orders.is_empty()) {
+            return TurnStanding::Inherited;
+        }
+        // A balancer that has not been heard may use the backend.
+        let pools = found.pools();
+        let has_silent = !self.seen.silent.is_empty()
+            || self
+                .seen
+                .balancers()
+                .any(|(.., view)| view.is_silent && !are_apart(&pools, view.pools.as_ref()));
+        if has_silent || usage.is_used() {
+            TurnStanding::Working
+        } else if usage.obstacles().next().is_some() {
+            TurnStanding::Down
+        } else if let Some(why) = usage.set_aside.last() {
+            TurnStanding::Skipped { why: why.clone() }
+        } else {
+            TurnStanding::Working
+        }
+    }
+
+    /// Says why a turn has no address for the commands, and which balancers have its servers.
+    fn why_refused(&self, found: &FoundTurn) -> String {
+        let why = found.refused.first().cloned().unwrap_or_default();
+        let balancers = found.servers.iter().flat_map(|server| self.seen.of(&server.name, None));
+        let places: BTreeSet<_> = balancers.map(|at| at.place()).collect();
+        if places.is_empty() { why } else { format!("{why} (reported by {})", listed(places)) }
+    }
+
+    /// Adds the words for the turn's drain, and the other servers at its addresses.
+    fn add_twins(&self, found: &mut FoundTurn, meant: &[&KnownServer]) {
+        found.words.insert(found.own_word.clone());
+        for twin in self.known.all().filter(|known| meant.iter().any(|own| own.is_at(known))) {
+            if found.servers.insert(twin.server.clone()) {
+                found.words.insert(self.word_for(twin));
+            }
+        }
+    }
+
+    /// The word that takes a server out, and no other machine.
+    fn word_for(&self, known: &KnownServer) -> String {
+        let server = &known.server;
+        let scope = if server.is_dynamic {
+            server.scopes().last()
+        } else if self.known.named(&server.name).iter().all(|namesake| namesake.is_at(known)) {
+            None
+        } else {
+            server.scopes().next()
+        };
+        scope.unwrap_or_else(|| server.name.clone())
+    }
+}
+
+fn servers_of(view: &BalancerView) -> Vec<PoolServer> {
+    if !view.servers.is_empty() {
+        return view.servers.clone();
+    }
+    // A large balancer sends only the names.
+    let members = view.members.iter();
+    members.flat_map(|(pool, names)| names.iter().map(|name| by_name(pool, name))).collect()
+}
+
+fn place_of(known: &KnownServer) -> (String, String) {
+    (known.server.pool.clone(), known.server.name.clone())
+}
+
+/// The keys of all orders that could apply to these servers.
+fn keys_of(servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
+    servers.iter().flat_map(|server| server.scopes().chain([server.name.clone()])).collect()
+}
+
+fn with_reason(text: String, why: &str) -> String {
+    if why.is_empty() { text } else { format!("{text}: {why}") }
+}

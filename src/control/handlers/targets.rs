@@ -1,0 +1,455 @@
+//! Chooses the keys under which an order is written, for the [servers](crate::control::selection) that its words or its zone mean.
+//!
+//! An order is written for a backend's name wherever that means the same servers, because every balancer understands
+//! names. Only otherwise is it written for a [scope](PoolServer::scopes). Unknown names are refused with a suggestion,
+//! because an order for a misspelt name would silently do nothing.
+
+mod search;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::search::{FoundServers, ServerSearch};
+use crate::{
+    config,
+    control::{
+        Service,
+        messages::refusal::Refusal,
+        selection::{KnownServer, KnownServers, are_several_machines},
+        status::balancer_reports::BalancerReports,
+    },
+    lb::{
+        Backend, Fleet, PoolServer,
+        fleet::{FloorAnswers, PoolChange},
+    },
+    util::shown,
+};
+
+/// The most words of one order. Each is compared with every server.
+pub(super) const WORDS_MAX: usize = 1_000;
+
+/// A test of whether an order takes the target with this key out of use, so that floors apply.
+type TakesOut<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+
+/// The backends as a request names them.
+pub(in crate::control) struct Named {
+    words: Vec<String>,
+    zone: Option<String>,
+}
+
+impl Named {
+    pub(in crate::control) fn new(backend: String, also: Vec<String>, zone: Option<String>) -> Self {
+        let mut words = also;
+        if !backend.is_empty() || zone.is_none() {
+            words.insert(0, backend);
+        }
+        Self { words, zone }
+    }
+
+    /// Whether each word is the key of a target, and so means no host and no zone.
+    pub(super) fn are_names_of(&self, targets: &[OrderTarget]) -> bool {
+        self.zone.is_none() && self.words.iter().all(|word| targets.iter().any(|target| target.key == *word))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::control) enum Purpose {
+    /// The order takes backends out or changes them. With `force`, any name passes.
+    Give { force: bool },
+    /// The order was given, and now covers what else its words have come to mean. They may mean nothing any more.
+    Extend,
+    /// The order ends a drain.
+    Undrain,
+    /// The order ends a `disable`.
+    Enable,
+}
+
+impl Purpose {
+    const fn gives(self) -> bool {
+        matches!(self, Self::Give { .. } | Self::Extend)
+    }
+
+    /// Whether there is an order under this key that the purpose would end.
+    fn ends_order_of(self, fleet: &Fleet, key: &str) -> bool {
+        match self {
+            Self::Give { .. } | Self::Extend => false,
+            Self::Undrain => !fleet.drains().status(key).orders.is_empty(),
+            Self::Enable => fleet.backends().get(key).is_some_and(|entry| entry.disabled.is_some()),
+        }
+    }
+}
+
+/// The key under which an order is written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::control) struct OrderTarget {
+    pub(in crate::control) key: String,
+    /// The servers of a scope; empty for a name.
+    pub(in crate::control) servers: Vec<PoolServer>,
+    /// The pools of all its servers; empty if they are not known.
+    pub(in crate::control) pools: BTreeSet<String>,
+}
+
+impl OrderTarget {
+    /// A target whose servers are not listed.
+    pub(in crate::control) const fn new(key: String) -> Self {
+        Self { key, servers: Vec::new(), pools: BTreeSet::new() }
+    }
+
+    /// The target for all servers of a name.
+    fn of_name(name: String, known: &KnownServers) -> Self {
+        let pools = known.named(&name).iter().map(|it| it.server.pool.clone()).collect();
+        Self { pools, ..Self::new(name) }
+    }
+
+    fn of_scope(key: String, servers: Vec<PoolServer>) -> Self {
+        let pools = servers.iter().map(|server| server.pool.clone()).collect();
+        Self { key, servers, pools }
+    }
+}
+
+/// The change of an order that takes these targets out.
+pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> PoolChange {
+    let mut change = PoolChange::default();
+    for OrderTarget { key, servers, .. } in targets {
+        if servers.is_empty() {
+            change.taken.push((key.clone(), None));
+        }
+        change.taken.extend(servers.iter().map(|server| (server.name.clone(), Some(server.pool.clone()))));
+    }
+    change
+}
+
+/// Returns the targets in the order of the words: at least one, unless the purpose is to extend an order.
+pub(super) async fn resolve(
+    service: &Service,
+    named: &Named,
+    purpose: Purpose,
+) -> Result<Vec<OrderTarget>, Refusal> {
+    Ok(resolve_with_floors(service, named, purpose, &|_| false).await?.0)
+}
+
+/// Returns the targets as [`resolve`] does, and the answers on floors that have come in the same round trip.
+pub(super) async fn resolve_with_floors(
+    service: &Service,
+    named: &Named,
+    purpose: Purpose,
+    takes_out: TakesOut<'_>,
+) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
+    match look_up(service, named, purpose, takes_out).await {
+        // The search for an unknown word has made the agents read their balancers, where it may be new.
+        Err(Refusal::Unknown { .. } | Refusal::Mistaken { .. }) => {
+            look_up(service, named, purpose, takes_out).await
+        }
+        found => found,
+    }
+}
+
+async fn look_up(
+    service: &Service,
+    named: &Named,
+    purpose: Purpose,
+    takes_out: TakesOut<'_>,
+) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
+    let fleet = service.fleet()?;
+    if named.words.len() > WORDS_MAX {
+        return Err(format!("an order names at most {WORDS_MAX} backends; give several").into());
+    }
+    let mut words = named.words.clone();
+    if let Some(zone) = &named.zone {
+        match of_zone(fleet, zone) {
+            Err(refusal) if purpose != Purpose::Extend => return Err(refusal),
+            found => words.extend(found.unwrap_or_default()),
+        }
+    }
+    let search = ServerSearch { service, fleet, words: &words, purpose, takes_out };
+    let FoundServers { servers, silent, floors } = search.run().await;
+    if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
+        return Err(Refusal::Unanswered(silent));
+    }
+    let mut targets = Vec::new();
+    let mut keys = BTreeSet::new();
+    for word in &words {
+        let mut found = lifted(word, &servers, |key| purpose.ends_order_of(fleet, key))?;
+        if found.is_empty() && (purpose.gives() || fleet.backends().get(word).is_none()) {
+            found = targets_of(word, &servers, purpose)?;
+        }
+        if found.is_empty() && purpose != Purpose::Extend {
+            if purpose != (Purpose::Give { force: true }) {
+                known(service, word, purpose.gives()).await?;
+            }
+            found.push(OrderTarget::new(word.clone()));
+        }
+        for target in found {
+            if keys.insert(target.key.clone()) {
+                targets.push(target);
+            }
+        }
+    }
+    let twins =
+        twins(fleet, &keys).into_iter().filter(|name| purpose.gives() || purpose.ends_order_of(fleet, name));
+    targets.extend(twins.map(OrderTarget::new));
+    if purpose.gives() {
+        for target in &targets {
+            if let Some(fault) = blind_balancer(service, target).await {
+                return Err(format!("{fault}; nothing was changed: give the order for that name").into());
+            }
+        }
+    }
+    Ok((targets, floors))
+}
+
+/// The other entries that a pool has for the address of one of these. They are the same backend, and follow its orders.
+fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
+    let mut pools_at = BTreeMap::<String, BTreeSet<String>>::new();
+    let pools = |entry: &Backend| entry.servers("").into_iter().map(|server| server.pool);
+    for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
+        if let Some(address) = &entry.address {
+            pools_at.entry(address.clone()).or_default().extend(pools(&entry));
+        }
+    }
+    if pools_at.is_empty() {
+        return Vec::new();
+    }
+    fleet.backends().select(|name, it| {
+        let shared = pools_at.get(it.entry.address.as_ref()?)?;
+        let is_twin = !names.contains(name) && pools(&it.entry).any(|pool| shared.contains(&pool));
+        is_twin.then(|| name.to_owned())
+    })
+}
+
+/// The names of the listed backends of a zone.
+pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
+    let names =
+        fleet.backends().select(|name, it| (it.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
+    if !names.is_empty() {
+        return Ok(names);
+    }
+    let backend = format!("in zone {zone}");
+    let zones = BTreeSet::from_iter(fleet.backends().select(|_, it| it.entry.zone.clone()));
+    if zones.is_empty() {
+        let zone = shown::bare(zone);
+        let error = format!(
+            "no backend in zone {zone}: no backend has a zone yet; give each its own with phalanx backends add NAME --zone {zone}"
+        );
+        return Err(Refusal::Mistaken { backend, error });
+    }
+    let near = near(zone, &zones).map(|zone| format!("--zone {zone}"));
+    Err(Refusal::Unknown { backend, near, can_force: false })
+}
+
+/// The standing orders that a word ends: its own, and those for scopes of the one machine that has this name.
+fn lifted(
+    word: &str,
+    known: &KnownServers,
+    stands: impl Fn(&str) -> bool,
+) -> Result<Vec<OrderTarget>, Refusal> {
+    let namesakes = known.named(word);
+    let mut keys: BTreeSet<_> =
+        namesakes.iter().flat_map(|it| it.server.scopes()).filter(|scope| stands(scope)).collect();
+    if !keys.is_empty() && are_several_machines(&namesakes) {
+        if !stands(word) {
+            return Err(Refusal::Ambiguous {
+                backend: word.into(),
+                choices: keys.into_iter().collect(),
+                can_force: false,
+            });
+        }
+        keys.clear();
+    }
+    let own = stands(word).then(|| word.to_owned());
+    Ok(own.into_iter().chain(keys).map(OrderTarget::new).collect())
+}
+
+/// The targets for one word; none if no server has it.
+fn targets_of(word: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
+    let meant = known.meant_by(word);
+    if meant.iter().any(|it| it.server.name == word) {
+        check_unambiguous(word, &meant, purpose)?;
+        return Ok(vec![OrderTarget::of_name(word.into(), known)]);
+    }
+    let is_by_pool = meant.iter().all(|it| it.server.scopes().next().is_some_and(|scope| scope == word));
+    if word.contains('/') && is_by_pool {
+        check_unambiguous(word, &meant, purpose)?;
+    }
+    let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
+    for one in &meant {
+        let server = &one.server;
+        let namesakes = known.named(&server.name);
+        // The list's own entry without a pool stands for the servers that follow it.
+        let is_covered = |other: &&KnownServer| {
+            other.is_meant_by(word)
+                || (other.server.pool.is_empty() && namesakes.len() > 1 && one.may_be_machine_of(other))
+        };
+        let keeps_name = !server.is_dynamic || word.contains('/');
+        if keeps_name && namesakes.iter().all(is_covered) {
+            targets.entry(server.name.clone()).or_default();
+            continue;
+        }
+        let is_all_of_pool =
+            keeps_name && namesakes.iter().filter(|other| other.server.pool == server.pool).all(is_covered);
+        let scope = if is_all_of_pool { server.scopes().next() } else { server.scopes().last() };
+        targets.entry(scope.unwrap_or_else(|| server.name.clone())).or_default().push(server.clone());
+    }
+    let target = |(key, servers): (String, Vec<_>)| {
+        if servers.is_empty() {
+            OrderTarget::of_name(key, known)
+        } else {
+            OrderTarget::of_scope(key, servers)
+        }
+    };
+    Ok(targets.into_iter().map(target).collect())
+}
+
+/// Refuses a new order for a word that stands for different machines, unless the order is forced.
+fn check_unambiguous(word: &str, meant: &[&KnownServer], purpose: Purpose) -> Result<(), Refusal> {
+    if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
+        return Err(Refusal::Ambiguous { backend: word.into(), choices: choices(meant), can_force: true });
+    }
+    Ok(())
+}
+
+/// The words that tell these servers apart.
+fn choices(servers: &[&KnownServer]) -> Vec<String> {
+    let choice = |one: &&KnownServer| {
+        let mut in_pool = servers.iter().filter(|other| other.server.pool == one.server.pool);
+        let is_one = in_pool.all(|other| one.may_be_machine_of(other));
+        if is_one { one.server.scopes().next() } else { one.server.scopes().last() }
+    };
+    servers.iter().filter_map(choice).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Names a balancer that has a server of a scope, and knows backends only by their names. It would ignore the order, and
+/// report that it has no such backend.
+pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> Option<String> {
+    if target.servers.is_empty() {
+        return None;
+    }
+    let seen = service.shared.everywhere.ask(service.fleet().ok()?).await.ok()?;
+    for (node, balancer, view) in seen.balancers().filter(|(.., view)| !view.knows_scopes) {
+        if let Some(server) = target.servers.iter().find(|server| view.carried.contains_key(&server.name)) {
+            let [balancer, key, name] = [balancer, &target.key, &server.name].map(|text| shown::bare(text));
+            return Some(format!(
+                "{node}/{balancer} is a program or an older agent, and knows {key} only as {name}"
+            ));
+        }
+    }
+    None
+}
+
+/// Fails unless some node knows the backend. For an order, the nodes are asked anew, and the refusal offers `--force`.
+pub(in crate::control) async fn known(service: &Service, name: &str, is_order: bool) -> Result<(), Refusal> {
+    let fleet = service.fleet()?;
+    if fleet.backends().get(name).is_some()
+        || fleet.look(name).drain.is_some()
+        || !fleet.margins(name).is_empty()
+    {
+        return Ok(());
+    }
+    let mut names: BTreeSet<String> = fleet.look_at_all().into_keys().collect();
+    if !names.contains(name) {
+        // A backend without checks or orders is known only to the balancers that use it.
+        if is_order {
+            names.extend(BalancerReports::ask(fleet).await?.names()); // its server may be a moment old
+        } else {
+            names.extend(service.shared.everywhere.ask(fleet).await?.names());
+        }
+    }
+    if names.contains(name) {
+        return Ok(());
+    }
+    check_no_node(service, name)?;
+    Err(Refusal::Unknown { backend: name.into(), near: near(name, &names), can_force: is_order })
+}
+
+/// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong suggestion.
+pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal> {
+    if !service.cluster().all_nodes().contains_key(name) {
+        return Ok(());
+    }
+    let error = format!(
+        "{name} is a node, not a backend; phalanx backends lists the backends, and phalanx explain {name} describes the node"
+    );
+    Err(Refusal::Mistaken { backend: name.into(), error })
+}
+
+/// The closest known name, if it is close enough for a typo.
+pub(in crate::control) fn near<'a>(
+    name: &str,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Option<String> {
+    let letters: Vec<char> = name.chars().take(64).collect();
+    let near = names.into_iter().map(|known| (config::distance(&letters, known), known));
+    let (distance, known) = near.min()?;
+    (distance <= letters.len().div_ceil(3)).then(|| known.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(servers: &[&str]) -> KnownServers {
+        let server = |text: &&str| {
+            let (scope, address) = text.split_once(' ').unwrap();
+            let (pool, name) = scope.split_once('/').unwrap();
+            let address = address.parse().ok();
+            let is_dynamic = name.starts_with("dns");
+            PoolServer { pool: pool.into(), name: name.into(), address, is_dynamic, ..PoolServer::default() }
+        };
+        let mut known = KnownServers::default();
+        for text in servers {
+            known.add(server(text), &Backend::default());
+        }
+        known
+    }
+
+    fn keys(word: &str, servers: &[&str]) -> String {
+        shown(targets_of(word, &parsed(servers), Purpose::Give { force: false }))
+    }
+
+    /// The keys, or the choices after `!`.
+    fn shown(targets: Result<Vec<OrderTarget>, Refusal>) -> String {
+        match targets {
+            Ok(targets) => targets.into_iter().map(|target| target.key).collect::<Vec<_>>().join(" "),
+            Err(Refusal::Ambiguous { choices, .. }) => format!("! {}", choices.join(" ")),
+            Err(_) => unreachable!(),
+        }
+    }
+
+    #[test]
+    fn an_order_is_written_for_the_name_wherever_that_means_the_same_servers() {
+        let one_machine = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81", "web/b 10.0.0.2:80"];
+        for (word, found) in [
+            ("a", "a"),
+            ("api/a", "api/a"),
+            ("web/b", "b"),
+            ("10.0.0.1", "a"),
+            ("10.0.0.1:81", "api/a"),
+            ("c", ""),
+        ] {
+            assert_eq!(keys(word, &one_machine), found, "{word}");
+        }
+    }
+
+    #[test]
+    fn a_name_ends_the_orders_for_the_scopes_of_its_one_machine() {
+        let one = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"];
+        let two = ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"];
+        for (servers, standing, ended) in [
+            (one, &["api/a"][..], "api/a"),
+            (one, &["a", "10.0.0.1:80"], "a 10.0.0.1:80"),
+            (two, &["api/a"], "! api/a"),
+            (two, &["a", "api/a"], "a"),
+        ] {
+            assert_eq!(shown(lifted("a", &parsed(&servers), |key| standing.contains(&key))), ended);
+        }
+    }
+
+    #[test]
+    fn a_name_that_stands_for_different_machines_is_refused_with_the_choices() {
+        assert_eq!(keys("srv1", &["web/srv1 10.0.0.1:80", "api/srv1 10.0.0.2:80"]), "! api/srv1 web/srv1");
+        let by_dns = ["web/dns1 10.0.0.1:80", "web/dns1 10.0.0.2:80", "web/dns2 10.0.0.1:80"];
+        for word in ["dns1", "web/dns1"] {
+            assert_eq!(keys(word, &by_dns), "! 10.0.0.1:80 10.0.0.2:80");
+        }
+        assert_eq!(keys("10.0.0.1", &by_dns), "10.0.0.1:80");
+    }
+}

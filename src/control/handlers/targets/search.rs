@@ -1,0 +1,154 @@
+//! Asks other nodes for the servers that an order means, and for their floors in the same round trip.
+//!
+//! The question for floors names the order's targets, which are certain only once all servers are known. So it is sent for
+//! the targets that the servers known so far give. If the targets turn out to differ, the check of the floor asks again.
+//! One combined question would not help with nodes of earlier releases.
+
+use std::collections::BTreeSet;
+
+use super::{OrderTarget, Purpose, TakesOut, taking, targets_of, twins};
+use crate::{
+    NodeId,
+    control::{
+        Service,
+        selection::{KnownServer, KnownServers},
+    },
+    lb::{Backend, Fleet, PoolServer, fleet::FloorAnswers},
+};
+
+pub(super) struct ServerSearch<'a> {
+    pub(super) service: &'a Service,
+    pub(super) fleet: &'a Fleet,
+    pub(super) words: &'a [String],
+    pub(super) purpose: Purpose,
+    pub(super) takes_out: TakesOut<'a>,
+}
+
+pub(super) struct FoundServers {
+    /// The servers that the words mean at any balancer or in the list, with all others of the same names.
+    pub(super) servers: KnownServers,
+    /// The nodes whose answer is missing.
+    pub(super) silent: BTreeSet<NodeId>,
+    pub(super) floors: FloorAnswers,
+}
+
+/// The answers to the questions that follow from an order's servers.
+#[derive(Default)]
+struct FollowUps {
+    /// The words and names whose servers have been asked for.
+    asked: BTreeSet<String>,
+    namesakes: BTreeSet<PoolServer>,
+    floors: FloorAnswers,
+}
+
+impl ServerSearch<'_> {
+    pub(super) async fn run(&self) -> FoundServers {
+        let cluster = self.service.cluster();
+        let mut answers = FollowUps { asked: self.words.iter().cloned().collect(), ..FollowUps::default() };
+        let ahead = async {
+            if self.fleet.must_ask_for_servers(cluster, self.words) {
+                let own = self.fleet.own_servers(self.words);
+                self.follow_up(&own, &self.names(&own), &mut answers).await;
+            }
+        };
+        let ((mut servers, silent), ()) =
+            tokio::join!(self.fleet.servers_everywhere(cluster, self.words), ahead);
+        let names = self.names(&servers);
+        if !names.is_subset(&answers.asked) {
+            self.follow_up(&servers, &names, &mut answers).await;
+        }
+        servers.append(&mut answers.namesakes);
+        FoundServers { servers: self.with_list(servers, &names), silent, floors: answers.floors }
+    }
+
+    /// Sends all questions at once that the order needs if it means these servers.
+    async fn follow_up(
+        &self,
+        servers: &BTreeSet<PoolServer>,
+        names: &BTreeSet<String>,
+        answers: &mut FollowUps,
+    ) {
+        let cluster = self.service.cluster();
+        let targets = self.expected_targets(servers, names);
+        let change = taking(targets.iter().filter(|target| (self.takes_out)(&target.key)));
+        // A name that was found by an address may be another machine at a balancer that lacks that address.
+        let further = Vec::from_iter(names - &answers.asked);
+        let namesakes = async {
+            if !further.is_empty() {
+                answers.namesakes.extend(self.fleet.servers_everywhere(cluster, &further).await.0);
+            }
+        };
+        let floors = async {
+            if !change.taken.is_empty() {
+                self.fleet.ask_floors(cluster, &change, &mut answers.floors).await;
+            }
+        };
+        let reports = async {
+            if targets.iter().any(|target| !target.servers.is_empty()) {
+                let _ = self.service.shared.everywhere.ask(self.fleet).await; // cached for `blind_balancer`
+            }
+        };
+        tokio::join!(namesakes, floors, reports);
+        answers.asked.extend(further);
+    }
+
+    /// The targets of a new order if there are no other servers than these. A word that means none is taken for a name.
+    fn expected_targets(&self, servers: &BTreeSet<PoolServer>, names: &BTreeSet<String>) -> Vec<OrderTarget> {
+        if !matches!(self.purpose, Purpose::Give { .. }) {
+            return Vec::new();
+        }
+        let servers = self.with_list(servers.clone(), names);
+        let mut targets = Vec::new();
+        for word in self.words {
+            let found = if names.contains(word) {
+                Vec::new()
+            } else {
+                targets_of(word, &servers, self.purpose).unwrap_or_default()
+            };
+            if found.is_empty() {
+                targets.push(OrderTarget::new(word.clone()));
+            }
+            targets.extend(found);
+        }
+        let keys = targets.iter().map(|target| target.key.clone()).collect();
+        targets.extend(twins(self.fleet, &keys).into_iter().map(OrderTarget::new));
+        targets
+    }
+
+    /// The names of these servers, and of the listed backends that the words mean.
+    fn names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
+        let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
+        names.extend(self.words.iter().filter(|word| self.entry(word).address.is_some()).cloned());
+        // Only a word that is no name costs a search of the list.
+        let others: Vec<_> = self.words.iter().filter(|word| !names.contains(*word)).collect();
+        if !others.is_empty() {
+            names.extend(self.fleet.backends().select(|name, it| {
+                let mut servers =
+                    it.entry.servers(name).into_iter().map(|server| KnownServer::new(server, &it.entry));
+                let is_meant = servers.any(|server| others.iter().any(|word| server.is_meant_by(word)));
+                is_meant.then(|| name.to_owned())
+            }));
+        }
+        names
+    }
+
+    /// Adds the listed servers of these names to those of the balancers.
+    fn with_list(&self, servers: BTreeSet<PoolServer>, names: &BTreeSet<String>) -> KnownServers {
+        let mut known = KnownServers::default();
+        for server in servers {
+            let entry = self.entry(&server.name);
+            known.add(server, &entry);
+        }
+        for name in names {
+            known.add_listed(name, &self.entry(name));
+        }
+        known
+    }
+
+    fn entry(&self, name: &str) -> Backend {
+        self.fleet.backends().get(name).unwrap_or_default()
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests;

@@ -1,0 +1,137 @@
+//! Counts the round trips of orders between two zones, on paused time.
+
+#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::{net::UnixStream, time::sleep};
+
+use crate::{
+    Config,
+    control::{
+        Control, Serving, handlers::backends, messages::refusal::Refusal, server::connection::ControlClient,
+    },
+    lb::{Balancer, BalancerView, Carried, Fleet, FleetRules, MinReady, PoolServer},
+    testing::TestCluster,
+    util::clock,
+};
+
+const ROUND_TRIP: Duration = Duration::from_millis(300);
+const SERVERS: &[&str] =
+    &["web/a 10.0.0.1:80", "web/b 10.0.0.2:80", "api/b 10.0.0.2:81", "api/c 10.0.0.3:81"];
+
+/// Two zones of two nodes. Each node has a balancer with servers of its own configuration, and a floor of half.
+struct TwoZones {
+    nodes: TestCluster,
+    agents: Vec<(Fleet, Serving, Balancer)>,
+    _sockets: TempDir,
+}
+
+impl TwoZones {
+    async fn start(near: &[&str], far: &[&str]) -> Self {
+        let in_zone = |number, config| Config { zone: Some(format!("z{}", number / 2)), ..config };
+        let nodes = TestCluster::start_with(4, in_zone).await.unwrap();
+        nodes.delay(&[&[0, 1]], ROUND_TRIP / 2);
+        let sockets = tempfile::tempdir().unwrap();
+        let mut rules = FleetRules::default();
+        rules.min_ready.orders = MinReady::percent(50);
+        let mut agents = Vec::new();
+        for (node, servers) in nodes.iter().zip([near, near, far, far]) {
+            let fleet = Fleet::attach_with(node, rules.clone()).unwrap();
+            let balancer = fleet.balancer("haproxy");
+            let view = view_of(servers);
+            fleet.set_pools(view.members.clone());
+            balancer.report_all(view);
+            let socket = sockets.path().join(node.node_id().as_str());
+            let serving = Control::new(node).with_fleet(&fleet).serve(socket).await.unwrap();
+            agents.push((fleet, serving, balancer));
+        }
+        sleep(Duration::from_secs(20)).await;
+        Self { nodes, agents, _sockets: sockets }
+    }
+
+    async fn order(&self, command: &str, word: &str) -> Result<Value, Refusal> {
+        let mut request = json!({ "command": command, "backend": word });
+        if command == "weight" {
+            request["weight"] = 0.into();
+        }
+        let (stream, _other_end) = UnixStream::pair().unwrap();
+        let request = serde_json::from_value(request).unwrap();
+        backends::answer(request, self.agents[0].1.service(), &mut ControlClient::new(stream))
+            .await
+            .unwrap()
+            .unwrap()
+    }
+
+    /// The whole round trips that pass before an order is written under `key`.
+    async fn round_trips(&self, command: &str, word: &str, key: &str) -> u128 {
+        let fleet = &self.agents[0].0;
+        let is_written =
+            || !fleet.drains().status(key).orders.is_empty() || fleet.backends().get(key).is_some();
+        let (answer, took) =
+            tokio::join!(self.order(command, word), self.nodes.until(word, |_| is_written()));
+        assert!(answer.is_ok(), "{command} {word}");
+        took.as_millis() / ROUND_TRIP.as_millis()
+    }
+}
+
+fn view_of(servers: &[&str]) -> BalancerView {
+    let mut view = BalancerView { knows_scopes: true, ..BalancerView::default() };
+    for server in servers {
+        let (scope, address) = server.split_once(' ').unwrap();
+        let (pool, name) = scope.split_once('/').unwrap();
+        let address = address.parse().ok();
+        view.servers.push(PoolServer {
+            pool: pool.into(),
+            name: name.into(),
+            address,
+            ..PoolServer::default()
+        });
+        view.members.entry(pool.into()).or_default().push(name.into());
+        view.carried.insert(name.into(), Carried::default());
+    }
+    view
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_for_a_configured_server_is_written_after_one_round_trip() {
+    for (near, command, word, key) in [
+        (SERVERS, "drain", "a", "a"),
+        (SERVERS, "disable", "a", "a"),
+        (SERVERS, "weight", "a", "a"),
+        (SERVERS, "drain", "10.0.0.1", "a"),
+        (SERVERS, "drain", "api/b", "api/b"),
+        (&[], "drain", "a", "a"),
+    ] {
+        let zones = TwoZones::start(near, SERVERS).await;
+        assert_eq!(zones.round_trips(command, word, key).await, 1, "{command} {word}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_that_only_far_balancers_have_takes_a_second_round_trip() {
+    let zones = TwoZones::start(&[], SERVERS).await;
+    assert_eq!(zones.round_trips("drain", "10.0.0.2:81", "api/b").await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_far_floor_refuses_an_order_whether_or_not_its_targets_were_expected() {
+    for (far, word) in [("web/a 10.0.0.1:80", "a"), ("web/other 10.0.0.1:80", "10.0.0.1")] {
+        let zones = TwoZones::start(SERVERS, &[far]).await;
+        assert!(matches!(zones.order("drain", word).await, Err(Refusal::Floor { .. })), "{word}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_names_the_nodes_of_a_lost_zone_and_does_not_wait_for_them() {
+    let zones = TwoZones::start(SERVERS, SERVERS).await;
+    zones.nodes.partition(&[&[0, 1]]);
+    zones.nodes.until("the zone is lost", |all| all[0].stats().gossip.counters.zones_lost > 0).await;
+    let begun = clock::monotonic();
+    let answer = zones.order("drain", "a").await.ok().unwrap();
+    assert!(begun.elapsed() < ROUND_TRIP, "{:?}", begun.elapsed());
+    assert_eq!(answer["silent"], json!(["n2", "n3"]));
+    assert_eq!(answer["state"], "draining");
+}

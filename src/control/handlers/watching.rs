@@ -1,0 +1,174 @@
+//! Streams events and changes of records to a client, until it disconnects or the socket closes.
+//!
+//! In the agent a watch shares the node's thread, so it yields often and leaves long values to the blocking pool.
+
+use std::{
+    io::{self, ErrorKind, Write as _},
+    os::unix::net::UnixStream,
+};
+
+use serde_json::json;
+use tokio::{
+    io::{Interest, Ready},
+    runtime::Handle,
+    task::{JoinSet, spawn_blocking, yield_now},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    Cluster, ClusterEvent, EventData, EventKind, EventStream, StateChange, StateStream, StateType,
+    SyncableState,
+    control::{
+        Service,
+        messages::{
+            events::WatchEnd,
+            json::{of_change, of_event},
+        },
+        server::connection::{ANSWER_WITHIN, ControlClient, POLL, good, item, line, next},
+    },
+};
+
+/// The bytes that a watch sends between two yields, and the longest values that it converts itself.
+const TURN_LEN: usize = 8 * 1024;
+
+/// The streams that a client watches. A slow client gets `lagged` items.
+pub(in crate::control) struct ClientWatch {
+    /// Empty, or the stream of all events.
+    events: Vec<EventStream>,
+    skips_record_events: bool,
+    types: Vec<StateType>,
+    /// One for each of `types`.
+    changes: Vec<StateStream>,
+}
+
+impl ClientWatch {
+    pub(super) fn new(cluster: &Cluster, state_type: Option<String>, nodes: bool) -> Self {
+        let types = state_type.map(|name| all_named(cluster, name)).unwrap_or_default();
+        Self {
+            events: if nodes || types.is_empty() { vec![cluster.events()] } else { Vec::new() },
+            skips_record_events: nodes,
+            changes: types.iter().map(|of| cluster.driver().watch_for_client(of)).collect(),
+            types,
+        }
+    }
+
+    pub(in crate::control) async fn serve(self, client: ControlClient, service: &Service) -> io::Result<()> {
+        let socket = WatchSocket(client.into_std()?);
+        let runtime = service.shared.control.watch_runtime.clone().unwrap_or_else(Handle::current);
+        let mut task = JoinSet::new();
+        task.spawn_on(self.stream(socket, service.clone()), &runtime);
+        task.join_next().await.expect("the set has a task")?
+    }
+
+    async fn stream(mut self, socket: WatchSocket, service: Service) -> io::Result<()> {
+        let mut stopped = std::pin::pin!(service.stopped());
+        let mut sent_in_turn = 0;
+        loop {
+            let watched = tokio::select! {
+                watched = self.next_item(service.cluster()) => watched,
+                gone = socket.hung_up() => return gone,
+                () = &mut stopped => break,
+            };
+            let line = if watched.value_len() > TURN_LEN {
+                spawn_blocking(move || watched.line()).await?
+            } else {
+                watched.line()
+            };
+            tokio::select! {
+                biased;
+                sent = socket.write_all(&line) => sent?,
+                () = &mut stopped => return Ok(()), // a line is half written
+            }
+            sent_in_turn += line.len();
+            if sent_in_turn > TURN_LEN {
+                sent_in_turn = 0;
+                yield_now().await;
+            }
+        }
+        let last = line(&good(json!(WatchEnd { ended: "the agent is ending" })));
+        timeout(ANSWER_WITHIN, socket.write_all(&last)).await?
+    }
+
+    async fn next_item(&mut self, cluster: &Cluster) -> WatchedItem {
+        loop {
+            tokio::select! {
+                (_, event) = next(&mut self.events) => {
+                    if !self.skips_record_events || event.kind != EventKind::StateChanged {
+                        return WatchedItem::Event(event);
+                    }
+                }
+                (of, change) = next(&mut self.changes) => {
+                    if let StateChange::Lagged { .. } = &change {
+                        self.changes[of] = cluster.driver().watch_for_client(&self.types[of]); // replays all records
+                    }
+                    return WatchedItem::Change(change);
+                }
+            }
+        }
+    }
+}
+
+/// The known types with this name, or both possible kinds if there is none yet.
+fn all_named(cluster: &Cluster, name: String) -> Vec<StateType> {
+    let known: Vec<_> = cluster.state_types().into_keys().filter(|known| known.as_str() == name).collect();
+    if known.is_empty() { vec![StateType::shared(name.clone()), StateType::per_node(name)] } else { known }
+}
+
+enum WatchedItem {
+    Event(ClusterEvent),
+    Change(StateChange),
+}
+
+impl WatchedItem {
+    fn value_len(&self) -> usize {
+        let len = |record: &SyncableState| record.value.as_bytes().len();
+        match self {
+            Self::Event(ClusterEvent { data: EventData::State { record, .. }, .. }) => len(record),
+            Self::Event(_) => 0,
+            Self::Change(StateChange::Put { new, old: Some(old) }) => len(new) + len(old),
+            Self::Change(change) => change.record().map_or(0, len),
+        }
+    }
+
+    fn line(&self) -> Vec<u8> {
+        match self {
+            Self::Event(event) => line(&item(&of_event(event))),
+            Self::Change(change) => line(&item(&of_change(change))),
+        }
+    }
+}
+
+/// A socket that the runtime knows only while it is waited for. Otherwise each line that the client reads would make the
+/// socket writable anew, and wake a thread.
+struct WatchSocket(UnixStream);
+
+impl WatchSocket {
+    async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            match (&self.0).write(bytes) {
+                Ok(written) => bytes = &bytes[written..],
+                Err(error) if error.kind() == ErrorKind::WouldBlock => _ = self.writable().await?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns once the client has disconnected. A half-closed client still reads.
+    async fn hung_up(&self) -> io::Result<()> {
+        loop {
+            sleep(POLL).await;
+            if self.writable().await?.is_write_closed() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn writable(&self) -> io::Result<Ready> {
+        let Ok(copy) = self.0.try_clone() else {
+            sleep(POLL).await; // the process is out of file descriptors, which must not end a watch
+            return Ok(Ready::EMPTY);
+        };
+        tokio::net::UnixStream::from_std(copy)?.ready(Interest::WRITABLE).await
+    }
+}

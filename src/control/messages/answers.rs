@@ -1,0 +1,617 @@
+//! The control socket's answers about backends, balancers, limits and sources, for the agent that writes them and the
+//! commands that read them. A field that an older agent lacks has its default.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Number, Value};
+
+use crate::{
+    NodeId,
+    lb::{
+        Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin, PoolServer,
+        are_apart, external::Unused, roll_claim::RollClaim,
+    },
+};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum SummaryLevel {
+    #[default]
+    Ok,
+    Warn,
+    Bad,
+}
+
+impl SummaryLevel {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warn => "warn",
+            Self::Bad => "bad",
+        }
+    }
+}
+
+/// The line that heads the live view and `phalanx top`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Summary {
+    pub level: SummaryLevel,
+    pub text: String,
+    /// The worst fact, in one short sentence. An older agent sends neither this nor the lists below.
+    #[serde(default)]
+    pub headline: String,
+    /// The parts of `text` at the level `bad`.
+    #[serde(default)]
+    pub faults: Vec<String>,
+    /// The parts of `text` at the level `warn`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// The other parts of `text`, beginning with the counts of nodes and backends.
+    #[serde(default)]
+    pub notes: Vec<String>,
+}
+
+/// The answer to `backends`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BackendList {
+    pub backends: Vec<BackendRow>,
+    /// The nodes that have not answered.
+    pub silent: Vec<NodeId>,
+    pub current: bool,
+    pub frozen: bool,
+    pub observing: bool,
+    /// The rolls that are under way.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rolls: Vec<RollClaim>,
+    /// The balancers whose backends are not known.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unread: Vec<UnreadBalancer>,
+    /// The summary that counts these very backends. Only in the answer on all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub summary: Option<Summary>,
+}
+
+/// A balancer that its agent has not read since it started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct UnreadBalancer {
+    /// The node and the balancer's name.
+    pub place: String,
+    pub why: String,
+    /// The only pools that it can serve, if that is known.
+    pub pools: Option<BTreeSet<String>>,
+}
+
+impl UnreadBalancer {
+    /// Says why the balancer's use of backends in these pools is not known, unless it cannot serve them.
+    pub(in crate::control) fn doubt_on(&self, pools: &BTreeSet<String>) -> Option<String> {
+        (!are_apart(pools, self.pools.as_ref())).then(|| format!("{}: {}", self.place, self.why))
+    }
+}
+
+/// A [`BackendView`](crate::lb::BackendView) with readable times, and the balancers that have the backend.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BackendRow {
+    pub name: String,
+    pub entry: Backend,
+    pub state: BackendState,
+    pub why: String,
+    pub since: Option<String>,
+    /// In milliseconds, like all durations.
+    pub since_ago: Option<Number>,
+    pub health: HealthPart,
+    pub drain: Option<DrainPart>,
+    pub open: Option<u64>,
+    /// The source that keeps the entry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// The listed pools, and those in which the balancers have the backend.
+    pub pools: BTreeSet<String>,
+    pub balancers: Vec<AtBalancer>,
+    /// The number of `balancers` that send the backend requests, if one does not although no order says so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub used_at: Option<usize>,
+    /// The authors of the entry's `disabled` and `weight`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub authors: BTreeMap<String, AuthorPart>,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct HealthPart {
+    pub verdict: String,
+    /// Only in the answer on one backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opinions: Option<Vec<OpinionPart>>,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OpinionPart {
+    pub node: String,
+    pub health: CheckPart,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct CheckPart {
+    pub status: String,
+    pub reason: String,
+    pub last_check: Value,
+    pub checked_ago: Option<Number>,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DrainPart {
+    pub orders: Vec<OrderPart>,
+    /// Only in the answer on one backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<Value>,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+/// An [`Order`](crate::lb::Order) with a readable time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OrderPart {
+    pub id: String,
+    pub given_through: String,
+    pub given_at: String,
+    pub drain: crate::lb::Drain,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AuthorPart {
+    pub who: String,
+    pub given_at: String,
+}
+
+/// A backend at one balancer.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AtBalancer {
+    pub node_id: String,
+    pub balancer: String,
+    pub open: u64,
+    pub obeys: bool,
+    pub silent: bool,
+    pub differs: Option<String>,
+    pub unusable: Option<String>,
+    /// The backend fails, but a floor keeps it in use.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub kept: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unused: Vec<Unused>,
+    /// The backend in each pool of the balancer.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<PoolServer>,
+    /// Only while the backend has a drain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub answer: Option<DrainAnswer>,
+}
+
+impl AtBalancer {
+    /// The node and the balancer's name. Only the node is known if it has not answered.
+    #[must_use]
+    pub fn place(&self) -> String {
+        if self.balancer.is_empty() {
+            self.node_id.clone()
+        } else {
+            format!("{}/{}", self.node_id, self.balancer)
+        }
+    }
+
+    /// The reason why the balancer sends the backend no requests in any pool, although no order says so.
+    #[must_use]
+    pub fn why_unused(&self) -> Option<&String> {
+        if self.unused.is_empty() {
+            return self.unusable.as_ref();
+        }
+        self.unused.iter().find(|unused| !unused.is_used_elsewhere).map(|unused| &unused.why)
+    }
+}
+
+/// The answer to `balancers`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BalancerList {
+    pub balancers: Vec<BalancerRow>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BalancerRow {
+    pub node_id: String,
+    pub balancer: String,
+    pub zone: Option<String>,
+    pub condition: BalancerCondition,
+    pub level: SummaryLevel,
+    pub why: String,
+    /// `None` if the balancer or its node does not answer, like `open`.
+    pub backends: Option<usize>,
+    pub open: Option<u64>,
+}
+
+impl BalancerRow {
+    /// The condition for people. A balancer that obeys, but has no backend for some pool, is not called `ok`.
+    #[must_use]
+    pub fn shown_condition(&self) -> String {
+        if self.condition == BalancerCondition::Ok && self.level != SummaryLevel::Ok {
+            return "empty pool".into();
+        }
+        self.condition.to_string()
+    }
+}
+
+/// The answers to an order for one backend or more. The first one's fields stand at the top.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ForEach<T> {
+    #[serde(flatten)]
+    pub first: T,
+    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<T>,
+    /// The pools that the order has left without a ready backend.
+    #[serde(default)]
+    pub emptied: Vec<PoolMargin>,
+    /// The live nodes whose floors could not be checked.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<NodeId>,
+    /// The node is in sync with its cluster.
+    #[serde(default = "yes")]
+    pub current: bool,
+    #[serde(default, skip_serializing_if = "IgnoringNodes::is_empty")]
+    pub ignored_by: IgnoringNodes,
+}
+
+/// The nodes whose balancers follow no new order.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct IgnoringNodes {
+    pub observing: BTreeSet<NodeId>,
+    pub frozen: BTreeSet<NodeId>,
+}
+
+impl IgnoringNodes {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.observing.is_empty() && self.frozen.is_empty()
+    }
+
+    /// Says in one sentence for each cause where an order has no effect.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let causes = [(&self.observing, "only observe"), (&self.frozen, "are frozen")];
+        let present = causes.into_iter().filter(|(nodes, _)| !nodes.is_empty());
+        present
+            .map(|(nodes, cause)| {
+                let nodes = crate::util::shown::listed(nodes.iter().map(NodeId::as_str));
+                format!("nothing changes at {nodes}: the balancers there {cause}")
+            })
+            .collect()
+    }
+}
+
+pub(super) const fn yes() -> bool {
+    true
+}
+
+impl<T> ForEach<T> {
+    pub fn all(&self) -> impl Iterator<Item = &T> {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+}
+
+/// The answer to an edit of the shared list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EntryChange {
+    pub backend: String,
+    pub entry: Backend,
+    pub changed: bool,
+    pub state: BackendState,
+    pub held: Option<Hold>,
+    /// Consequences that the caller may not expect.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// The answer to `remove-backend`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EntryRemoval {
+    pub backend: String,
+    pub removed: Option<Backend>,
+    pub emptied: Vec<PoolMargin>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<NodeId>,
+}
+
+/// The answer to `undrain`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Undrained {
+    pub backend: String,
+    pub undrained: bool,
+    /// The orders that have ended.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub orders: Vec<OrderPart>,
+    /// The running rolls whose orders have ended.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rolls: Vec<RollClaim>,
+    pub state: BackendState,
+}
+
+/// An item of `drain` while it waits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DrainProgress {
+    pub backend: String,
+    pub state: DrainState,
+    pub open: u64,
+    pub waiting_for: BTreeSet<NodeId>,
+    pub held_by: BTreeMap<NodeId, String>,
+    /// The awaited nodes whose answer is unknown, each with the cause.
+    pub unknown: BTreeMap<NodeId, String>,
+    /// The lost nodes that have never confirmed, and are no longer waited for.
+    pub unconfirmed: BTreeSet<NodeId>,
+    /// The old or unseen workers that may still send a request, and that only a strict wait waits for, by node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub old_workers: BTreeMap<NodeId, String>,
+    /// The nodes whose confirmation proves less than usual, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub caveats: BTreeMap<NodeId, String>,
+}
+
+impl DrainProgress {
+    /// Says how much is open, and whom the drain waits for.
+    #[must_use]
+    pub fn still_open(&self) -> String {
+        let nodes: Vec<_> = self.waiting_for.iter().map(NodeId::as_str).collect();
+        let awaited = if !nodes.is_empty() {
+            nodes.join(", ")
+        } else if self.unknown.is_empty() {
+            "the cluster to confirm".into()
+        } else {
+            "old workers to exit, or to be seen".into()
+        };
+        let ending = if self.open == 1 { "" } else { "s" };
+        let text = format!("{} connection{ending} open; waiting for {awaited}", self.open);
+        self.held_by.iter().fold(text, |text, (node, why)| format!("{text}; at {node}, {why}"))
+    }
+
+    /// The ways in which the nodes' confirmations prove less than usual.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        self.old_workers.iter().chain(&self.caveats).map(|(node, note)| format!("{node}/{note}"))
+    }
+}
+
+/// The answer to `drain`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DrainReport {
+    #[serde(flatten)]
+    pub progress: DrainProgress,
+    pub(crate) answer: Option<DrainAnswer>,
+    pub order: Option<OrderPart>,
+    /// The orders that stand beside this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_orders: Vec<OrderPart>,
+    pub served_by: usize,
+    /// The balancers that are waited for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balancers: Option<Vec<AtBalancer>>,
+}
+
+impl DrainReport {
+    /// The answer of all balancers together. An older agent tells only the state.
+    #[must_use]
+    pub fn answer(&self) -> DrainAnswer {
+        self.answer.clone().unwrap_or(match self.progress.state {
+            DrainState::Drained => DrainAnswer::Drained,
+            _ => DrainAnswer::Open { count: self.progress.open, why: None },
+        })
+    }
+}
+
+/// The answer to `margins`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MarginList {
+    pub margins: Vec<PoolMargin>,
+}
+
+/// The answer to `freeze` and `thaw`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FreezeState {
+    pub node_id: String,
+    pub frozen: bool,
+    pub changed: bool,
+}
+
+/// The answer to `adopt-orders`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AdoptedOrders {
+    pub count: usize,
+}
+
+/// The answer to `check-write`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WriteCheck {
+    /// The error that the write would get, if it is not allowed.
+    pub refusal: Option<String>,
+}
+
+/// The answer to `limits`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LimitList {
+    pub rules: Vec<RuleRow>,
+    pub limited: Vec<LimitedRow>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "the flags of `limits set`")]
+pub struct RuleRow {
+    pub name: String,
+    pub keys: String,
+    pub shared: bool,
+    pub rate: String,
+    pub count: u64,
+    pub period: u64,
+    pub burst: u64,
+    pub mode: String,
+    #[serde(default)]
+    pub unlimited: bool,
+    #[serde(default)]
+    pub dry_run: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub debt: bool,
+}
+
+/// The answer to `show-limit`, and to `reset-limit`, for which it has the buckets as they were before.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyUsage {
+    pub key: String,
+    pub rules: Vec<RuleUsage>,
+    pub current: bool,
+}
+
+/// A rule that applies to a key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RuleUsage {
+    #[serde(flatten)]
+    pub rule: RuleRow,
+    /// An unlimited rule has no bucket.
+    pub usage: Option<UsageRow>,
+}
+
+/// A [`LimitUsage`](crate::lb::LimitUsage), with its time in milliseconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UsageRow {
+    pub used: u64,
+    pub remaining: u64,
+    pub full_in: u64,
+    pub keeper: String,
+}
+
+/// A [`Limited`](crate::lb::Limited) with readable times.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LimitedRow {
+    pub key: String,
+    pub limit: String,
+    pub denied: u64,
+    pub nodes: Vec<String>,
+    /// The requests were served all the same.
+    #[serde(default)]
+    pub dry_run: bool,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+/// The answer to `set-limit`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RuleChange {
+    pub rule: RuleRow,
+    pub old: Option<RuleRow>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+/// The answer to `remove-limit`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RuleRemoval {
+    pub removed: bool,
+    #[serde(default = "yes")]
+    pub current: bool,
+}
+
+/// The answer to `sources`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceList {
+    pub sources: Vec<SourceRow>,
+}
+
+/// A source at one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceRow {
+    pub source: String,
+    pub node_id: NodeId,
+    pub state: SourceState,
+    /// The cause of the state, or the reason why a writer's list differs from its source.
+    pub why: String,
+    /// The number of backends in the last answer.
+    pub found: Option<usize>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum SourceState {
+    Writing,
+    Standby,
+    /// The node gets no answer.
+    Failing,
+    /// The node gets an answer, but must not write.
+    #[default]
+    #[serde(other)]
+    Unable,
+}
+
+impl SourceState {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Writing => "writing",
+            Self::Standby => "standby",
+            Self::Failing => "failing",
+            Self::Unable => "unable",
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Converts the library's types to JSON. Values that JSON cannot express are tagged rather than dropped.
+
+use std::{
+    fmt,
+    time::{Duration, SystemTime},
+};
+
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor},
+};
+use serde_json::{Map, Number, Value, json};
+
+use super::{
+    events::{EventDetail, EventRow, EventSubject, RecordChange},
+    node_answers::RecordRow,
+};
+use crate::{ClusterEvent, EventData, StateChange, SyncableState, util::utc::utc};
+
+/// Serializes a value, with times in UTC (RFC 3339) and durations in milliseconds.
+pub fn plain(value: &impl Serialize) -> Value {
+    readable(serde_json::to_value(value).unwrap_or_default())
+}
+
+/// Converts a value to the type that an answer has for it, with the times of [`plain`].
+pub(in crate::control) fn readable_as<T: DeserializeOwned + Default>(value: &impl Serialize) -> T {
+    let converted = serde_json::from_value(plain(value));
+    debug_assert!(converted.is_ok(), "an answer's type reads the library's: {:?}", converted.as_ref().err());
+    converted.unwrap_or_default()
+}
+
+pub(in crate::control) fn unix_millis(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn readable(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(readable).collect(),
+        Value::Object(fields) => {
+            if let Some(since_epoch) = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch") {
+                return moment(SystemTime::UNIX_EPOCH + since_epoch).into();
+            }
+            if let Some(span) = duration_in(&fields, "secs", "nanos") {
+                return millis(span).into();
+            }
+            fields.into_iter().map(|(name, value)| (name, readable(value))).collect::<Map<_, _>>().into()
+        }
+        other => other,
+    }
+}
+
+/// Reads an object that has only these two fields, which is how serde writes a time or a duration.
+fn duration_in(fields: &Map<String, Value>, seconds: &str, nanos: &str) -> Option<Duration> {
+    if fields.len() != 2 {
+        return None;
+    }
+    let seconds = fields.get(seconds)?.as_u64()?;
+    let nanos = fields.get(nanos)?.as_u64()?;
+    Some(Duration::new(seconds, u32::try_from(nanos).unwrap_or_default()))
+}
+
+/// A duration in milliseconds, with microsecond precision.
+#[must_use]
+pub fn millis(span: Duration) -> Number {
+    let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+    if micros.is_multiple_of(1_000) {
+        return (micros / 1_000).into();
+    }
+    #[expect(clippy::cast_precision_loss, reason = "285 years are exact")]
+    let fractional = micros as f64 / 1_000.0;
+    Number::from_f64(fractional).unwrap_or_else(|| 0_u64.into()) // it is finite
+}
+
+/// A time in UTC, with millisecond precision.
+#[must_use]
+pub fn moment(time: SystemTime) -> String {
+    let millis = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.subsec_millis());
+    format!("{}.{millis:03}Z", utc(time).trim_end_matches('Z'))
+}
+
+pub(in crate::control) fn of_record(record: &SyncableState) -> RecordRow {
+    RecordRow {
+        state_type: record.state_type.as_str().into(),
+        key: record.key.clone(),
+        value: of_value(&record.value),
+        version: record.version,
+        source_node: record.source_node.as_str().into(),
+        timestamp: moment(record.timestamp),
+        ..RecordRow::default()
+    }
+}
+
+pub(in crate::control) fn of_event(event: &ClusterEvent) -> EventRow {
+    let data = match &event.data {
+        EventData::Member { info, cause } => EventSubject::Member { info: plain(info), cause: cause.clone() },
+        EventData::State { record, removed } => {
+            EventSubject::State { record: Box::new(of_record(record)), removed: *removed }
+        }
+        EventData::Zone { zone, nodes } => EventSubject::Zone { zone: zone.clone(), nodes: *nodes },
+        other => EventSubject::Other(plain(other)),
+    };
+    EventRow {
+        kind: event.kind.as_str().into(),
+        timestamp: moment(event.timestamp),
+        text: event.to_string(),
+        detail: EventDetail::Cluster { node_id: event.node_id.clone(), data },
+    }
+}
+
+pub(in crate::control) fn of_change(change: &StateChange) -> RecordChange {
+    match change {
+        StateChange::Put { new, old } => {
+            RecordChange::Put { record: of_record(new), old: old.as_ref().map(of_record).map(Box::new) }
+        }
+        StateChange::Removed { old } => RecordChange::Removed { record: of_record(old) },
+        StateChange::Expired { old } => RecordChange::Expired { record: of_record(old) },
+        StateChange::Lagged { missed } => RecordChange::Lagged { missed: *missed },
+    }
+}
+
+/// Converts any MessagePack value. Bytes become `{"$bytes": "00ff"}`, extensions `{"$extension": [type, "00ff"]}`,
+/// NaN and infinities their names, and non-string keys their JSON text.
+pub fn of_value(value: &crate::Value) -> Value {
+    match value.decode::<Decoded>() {
+        Ok(Decoded(decoded)) => decoded,
+        // Values are validated on arrival. Should one still not convert, show its bytes.
+        Err(_) => json!({ "$messagepack": hex(value.as_bytes()) }),
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    use fmt::Write;
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
+        let _ = write!(text, "{byte:02x}"); // cannot fail
+    }
+    text
+}
+
+struct Decoded(Value);
+
+impl<'de> Deserialize<'de> for Decoded {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(AnyValue).map(Self)
+    }
+}
+
+struct AnyValue;
+
+impl<'de> Visitor<'de> for AnyValue {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a MessagePack value")
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(Number::from_f64(value).map_or_else(|| value.to_string().into(), Value::Number))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_bytes<E>(self, value: &[u8]) -> Result<Value, E> {
+        Ok(json!({ "$bytes": hex(value) }))
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, extension: D) -> Result<Value, D::Error> {
+        let (kind, bytes) = <(i8, serde_bytes::ByteBuf)>::deserialize(extension)?;
+        Ok(json!({ "$extension": [kind, hex(&bytes)] }))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        let mut all = Vec::new();
+        while let Some(Decoded(item)) = items.next_element()? {
+            all.push(item);
+        }
+        Ok(all.into())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
+        let mut all = Map::new();
+        while let Some((Decoded(key), Decoded(value))) = entries.next_entry()? {
+            let key = match key {
+                Value::String(text) => text,
+                // Escaping doubles with each level of nested keys: seventy bytes could become gigabytes.
+                other => match other.to_string() {
+                    text if text.contains('\\') => return Err(A::Error::custom("a key nests too deep")),
+                    text => text,
+                },
+            };
+            all.insert(key, value);
+        }
+        Ok(all.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn decoded(bytes: &[u8]) -> Value {
+        of_value(&crate::Value::from_bytes(bytes.to_vec()).unwrap())
+    }
+
+    #[test]
+    fn any_messagepack_is_shown_also_what_json_lacks() {
+        let whole = json!({ "up": true, "list": [1, -2, 0.5, null], "deep": { "text": "ä" } });
+        assert_eq!(of_value(&crate::Value::encode(&whole).unwrap()), whole);
+        assert_eq!(decoded(&[0xc4, 2, 0, 0xff]), json!({ "$bytes": "00ff" }));
+        assert_eq!(decoded(&[0xd4, 7, 0xab]), json!({ "$extension": [7, "ab"] }));
+        assert_eq!(decoded(&[0x82, 1, 0xa1, b'a', 0xc3, 0xc0]), json!({ "1": "a", "true": null }));
+        assert_eq!(of_value(&crate::Value::encode(&f64::NAN).unwrap()), json!("NaN"));
+        assert_eq!(decoded(&[0xcf, 255, 255, 255, 255, 255, 255, 255, 255]), json!(u64::MAX));
+    }
+
+    #[test]
+    fn a_short_value_stays_short_however_its_keys_nest() {
+        // A map whose key is a map whose key is a map …
+        let nested = [&[0x81; 31][..], &[0xc0; 32]].concat();
+        assert!(decoded(&nested).to_string().len() < 1_000);
+    }
+
+    #[test]
+    fn moments_are_rfc_3339_and_spans_milliseconds() {
+        let known = BTreeMap::from([("rtt", Some(Duration::from_micros(345))), ("none", None)]);
+        assert_eq!(plain(&known), json!({ "rtt": 0.345, "none": null }));
+        assert_eq!(plain(&Duration::from_secs(2)), json!(2_000));
+        let at = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_045);
+        assert_eq!(plain(&[at]), json!(["2023-11-14T22:13:20.045Z"]));
+    }
+}

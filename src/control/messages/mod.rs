@@ -1,0 +1,15 @@
+//! The requests and answers of the control socket, and their form in JSON.
+
+#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
+pub(super) mod answers;
+#[allow(missing_docs, reason = "docs/backends.md describes the declarations")]
+pub(super) mod declarations;
+#[allow(missing_docs, reason = "docs/control-socket.md describes the events")]
+pub(super) mod events;
+#[doc(hidden)]
+pub mod json;
+#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
+pub(super) mod node_answers;
+#[doc(hidden)]
+pub mod protocol;
+pub(super) mod refusal;

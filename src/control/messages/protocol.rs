@@ -1,0 +1,309 @@
+//! The control socket's requests (one JSON object per line, see `docs/control-socket.md`) and its default paths.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub use super::{answers::*, declarations::*, events::*, node_answers::*};
+pub use crate::control::{handlers::roll::messages::*, selection::usage::ServerUsage};
+pub use crate::{
+    config::located,
+    util::human::{duration, is_mistyped_ip},
+};
+use crate::{lb::Rate, types::built_in::BuiltIn};
+
+/// The longest request in bytes, including the newline. Fits a 256 KiB value as JSON.
+pub const REQUEST_LEN_MAX: usize = 1 << 20;
+/// The default `limit` of a request.
+pub const LIMIT: usize = 1_000;
+
+/// The type of record that edits of the shared list write.
+pub const BACKENDS: &str = BuiltIn::Backend.name();
+/// The type of record that `drain` and `undrain` write.
+pub const DRAINS: &str = BuiltIn::Drain.name();
+/// The type of record that `forget` needs the grant for.
+pub const FORGETS: &str = BuiltIn::Forget.name();
+pub(in crate::control) const LIMIT_RULES: &str = BuiltIn::LimitRule.name();
+
+/// A control request. Its answer is any number of lines with `"item"`, then one line with `"ok"`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Request {
+    Members {},
+    Info {},
+    Stats {},
+    Latency {},
+    Explain {
+        node: String,
+    },
+    Forget {
+        node: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    Join {
+        addresses: Vec<String>,
+    },
+    Leave {},
+    Reload {},
+    Get {
+        state_type: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        key: Option<String>,
+        #[serde(default = "limit")]
+        limit: usize,
+    },
+    Keys {
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        state_type: Option<String>,
+        #[serde(default)]
+        prefix: String,
+        #[serde(default = "limit")]
+        limit: usize,
+    },
+    Set {
+        state_type: String,
+        key: String,
+        value: Value,
+        #[serde(default)]
+        urgent: bool,
+        /// In milliseconds.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ttl: Option<u64>,
+        /// Milliseconds to wait until all nodes have the record.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        wait: Option<u64>,
+    },
+    Remove {
+        state_type: String,
+        key: String,
+    },
+    Watch {
+        /// Watches this type's records instead of all events.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        state_type: Option<String>,
+        /// Watches node events, and no records except those of `state_type`.
+        #[serde(default)]
+        nodes: bool,
+        /// Watches only backends: the current list, then each change.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        backends: bool,
+    },
+    Events {
+        #[serde(default = "limit")]
+        limit: usize,
+    },
+    Backends {
+        /// Selects one backend, with per-node detail.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        backend: Option<String>,
+    },
+    /// Adds a backend to the shared list, or updates the given fields.
+    AddBackend {
+        backend: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        address: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        weight: Option<u32>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pool: Option<String>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        other_pools: Vec<String>,
+        /// The labels to set, and with `None` those to remove.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        labels: BTreeMap<String, Option<String>>,
+        /// Gives the order even if it takes a pool below its floor.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        below_floor: bool,
+    },
+    RemoveBackend {
+        backend: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        below_floor: bool,
+    },
+    /// Like the four orders after it, applies to `backend` unless that is empty, to `also`, and to the listed backends of
+    /// `zone`.
+    Drain {
+        backend: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        also: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+        /// Milliseconds after which open connections are ended.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        then_close: Option<u64>,
+        /// Does not count the backend as drained while a lost node has not confirmed.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        strict: bool,
+        #[serde(default)]
+        why: String,
+        #[serde(default)]
+        who: String,
+        /// Milliseconds until the order expires.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lasts: Option<u64>,
+        /// Milliseconds to wait for the last connection to end.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        wait: Option<u64>,
+        /// Accepts a name that no node knows.
+        #[serde(default)]
+        force: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        below_floor: bool,
+    },
+    Undrain {
+        backend: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        also: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    Enable {
+        backend: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        also: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    Disable {
+        backend: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        also: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+        #[serde(default)]
+        why: String,
+        #[serde(default)]
+        who: String,
+        #[serde(default)]
+        force: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        below_floor: bool,
+    },
+    Weight {
+        backend: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        also: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+        /// `None` restores each balancer's configured weight.
+        weight: Option<u32>,
+        #[serde(default)]
+        force: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        below_floor: bool,
+    },
+    /// Asks what an order would leave of a backend's pools.
+    Margins {
+        backend: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        also: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<String>,
+    },
+    Balancers {},
+    Freeze {},
+    Thaw {},
+    Limits {},
+    /// Adds or replaces the rule of a rate limit.
+    SetLimit {
+        name: String,
+        keys: String,
+        /// Required unless `unlimited` is set.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate: Option<Rate>,
+        #[serde(default)]
+        shared: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        unlimited: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        dry_run: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        debt: bool,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    /// Reads the buckets of a key.
+    ShowLimit {
+        key: String,
+    },
+    /// Refills the buckets that a key has to itself, or that of one rule.
+    ResetLimit {
+        key: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rule: Option<String>,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    RemoveLimit {
+        name: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    /// Asks for the node's [`RolesStatus`](crate::RolesStatus).
+    Roles {},
+    /// Writes the disputed orders that a peer holds in this node's name.
+    AdoptOrders {
+        from: String,
+    },
+    /// Asks whether this client may write records of a type through this node.
+    CheckWrite {
+        state_type: String,
+    },
+    /// Asks for the declared backends and the rules of rate limits.
+    Export {},
+    Apply(ApplyRequest),
+    Sources {},
+    /// Asks for the turns of a roll, in their order.
+    PlanRoll(RollTerms),
+    /// Plans a roll, and tries to claim its pools for this connection.
+    ClaimRoll(RollTerms),
+    /// Takes a step of the roll that this connection has claimed.
+    RollStep {
+        step: RollStep,
+        #[serde(default)]
+        backend: String,
+    },
+}
+
+fn limit() -> usize {
+    LIMIT
+}
+
+/// The default socket paths in search order: `PHALANX_SOCKET` if set, else the user's own and then the system's.
+#[must_use]
+pub fn default_sockets(user: u32) -> Vec<PathBuf> {
+    if let Some(named) = std::env::var_os("PHALANX_SOCKET").filter(|named| !named.is_empty()) {
+        return vec![named.into()];
+    }
+    let of_system = PathBuf::from("/run/phalanx/agent.sock");
+    if user == 0 {
+        return vec![of_system];
+    }
+    let own = match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
+        Some(dir) => PathBuf::from(dir).join("phalanx.sock"),
+        // Any user can bind in `/tmp`, so both ends check peer credentials.
+        None => format!("/tmp/phalanx-{user}.sock").into(),
+    };
+    vec![own, of_system]
+}
+
+/// The effective user id of this process.
+#[must_use]
+pub fn me() -> u32 {
+    rustix::process::geteuid().as_raw()
+}

@@ -1,0 +1,188 @@
+//! The reasons for which a request is refused, and their answers.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::declarations::DeclaredMistake;
+use crate::{
+    Error, NodeId,
+    lb::PoolMargin,
+    util::shown::{self, listed},
+};
+
+pub(in crate::control) enum Refusal {
+    Fault(String),
+    /// A declaration has a wrong value.
+    Mistake(DeclaredMistake),
+    /// No node knows a backend of this name.
+    Unknown {
+        backend: String,
+        near: Option<String>,
+        can_force: bool,
+    },
+    /// This node knows no backend of this name, but is not in sync with its cluster.
+    UnknownHere {
+        backend: String,
+        near: Option<String>,
+    },
+    /// The name is not that of a backend which the request can mean, and `error` says what it is instead.
+    Mistaken {
+        backend: String,
+        error: String,
+    },
+    /// The name stands for different machines.
+    Ambiguous {
+        backend: String,
+        choices: Vec<String>,
+        can_force: bool,
+    },
+    /// These nodes may know a name as another machine, and have not answered.
+    Unanswered(BTreeSet<NodeId>),
+    /// The order would take these pools below their floor.
+    Floor {
+        backends: BTreeSet<String>,
+        margins: Vec<PoolMargin>,
+        has_additions: bool,
+    },
+}
+
+/// The answer to a refused request.
+#[derive(Serialize)]
+struct RefusalAnswer<'a> {
+    ok: bool,
+    error: &'a str,
+    #[serde(flatten)]
+    details: Option<Details<'a>>,
+}
+
+/// The fields by which programs tell the refusals apart.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Mistake { mistake: &'a DeclaredMistake },
+    Unknown { unknown: &'a str, near: Option<&'a str> },
+    Ambiguous { choices: &'a [String] },
+    Unanswered { choices: &'a [String], silent: &'a BTreeSet<NodeId> },
+    Floor { margins: &'a [PoolMargin] },
+}
+
+/// The answer to a request that has failed for a reason without details.
+pub(in crate::control) fn failure(fault: &str) -> Value {
+    json!(RefusalAnswer { ok: false, error: fault, details: None })
+}
+
+fn detailed(error: &str, details: Details<'_>) -> Value {
+    json!(RefusalAnswer { ok: false, error, details: Some(details) })
+}
+
+fn suggestion(near: Option<&str>) -> String {
+    near.map(|near| format!("; did you mean {}?", shown::bare(near))).unwrap_or_default()
+}
+
+impl From<String> for Refusal {
+    fn from(fault: String) -> Self {
+        Self::Fault(fault)
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Self::Fault(error.to_string())
+    }
+}
+
+/// Turns the result of a handler into the fields of its answer.
+pub(in crate::control) fn sent(answer: Result<impl Serialize, Refusal>) -> Result<Value, Refusal> {
+    answer.map(|answer| json!(answer))
+}
+
+impl Refusal {
+    /// The refusal for a command that has no `--force`.
+    pub(in crate::control) fn without_force(self) -> Self {
+        match self {
+            Self::Unknown { backend, near, .. } => Self::Unknown { backend, near, can_force: false },
+            Self::Ambiguous { backend, choices, .. } => {
+                Self::Ambiguous { backend, choices, can_force: false }
+            }
+            Self::Unanswered(nodes) => {
+                Self::Fault(format!("no answer from {}; try again", listed(nodes.iter().map(NodeId::as_str))))
+            }
+            other => other,
+        }
+    }
+
+    /// Names come from peers and may end up on a terminal, so each is cleaned.
+    pub(in crate::control) fn to_json(&self) -> Value {
+        match self {
+            Self::Fault(fault) => failure(fault),
+            Self::Mistake(mistake) => detailed(&mistake.fault, Details::Mistake { mistake }),
+            Self::Unknown { backend, near, can_force } => {
+                let meant = suggestion(near.as_deref());
+                let force = if *can_force { " (--force accepts unknown names)" } else { "" };
+                let error = format!("no backend {}{meant}{force}", shown::bare(backend));
+                detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
+            }
+            Self::UnknownHere { backend, near } => {
+                let name = shown::bare(backend);
+                let meant = suggestion(near.as_deref());
+                let error =
+                    format!("no backend {name} at this node, which is not in sync with its cluster{meant}");
+                detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
+            }
+            Self::Mistaken { backend, error } => {
+                detailed(error, Details::Unknown { unknown: backend, near: None })
+            }
+            Self::Ambiguous { backend, choices, can_force } => {
+                let force = if *can_force { " (--force means all of them)" } else { "" };
+                let error = format!(
+                    "{} stands for different machines; name one of {}; nothing was changed{force}",
+                    shown::bare(backend),
+                    listed(choices.iter().map(|choice| shown::bare(choice)))
+                );
+                detailed(&error, Details::Ambiguous { choices })
+            }
+            Self::Unanswered(nodes) => {
+                let error = format!(
+                    "no answer from {}, where the order may mean another machine; nothing was changed: \
+                     try again (--force gives the order without that answer)",
+                    listed(nodes.iter().map(NodeId::as_str))
+                );
+                detailed(&error, Details::Unanswered { choices: &[], silent: nodes })
+            }
+            Self::Floor { backends, margins, has_additions } => {
+                let left = margins.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+                let backends = listed(backends.iter().map(|name| shown::bare(name)));
+                let first =
+                    if *has_additions { ": add new backends first, and let them pass a check" } else { "" };
+                let error = format!(
+                    "without {backends}, {left}; nothing was changed{first} (--below-floor overrides the floor)"
+                );
+                detailed(&error, Details::Floor { margins })
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_out_of_sync_says_so_in_the_error_and_not_in_the_unknown_name() {
+        let answer = Refusal::UnknownHere { backend: "a".into(), near: None }.to_json();
+        assert_eq!(answer["unknown"], "a");
+        assert_eq!(answer["error"], "no backend a at this node, which is not in sync with its cluster");
+    }
+
+    #[test]
+    fn a_refusal_has_only_the_fields_of_its_kind() {
+        assert_eq!(failure("no").to_string(), r#"{"error":"no","ok":false}"#);
+        let unknown = Refusal::Unknown { backend: "a".into(), near: None, can_force: false };
+        assert_eq!(
+            unknown.to_json().to_string(),
+            r#"{"error":"no backend a","near":null,"ok":false,"unknown":"a"}"#
+        );
+    }
+}

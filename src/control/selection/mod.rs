@@ -1,0 +1,158 @@
+//! Says which servers a word means, where the address of each comes from, and where each is in use.
+//!
+//! [`KnownServers::meant_by`] is the one answer for `drain`, `undrain --wait` and `roll`. They differ only in how they
+//! gather the servers: an order asks for those of its words, and the other two read the reports of all balancers.
+
+pub(super) mod usage;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::usage::{BackendUse, ServerUsage};
+use super::messages::answers::{BackendList, BackendRow};
+use crate::lb::{Backend, PoolServer};
+
+/// The servers of the shared list and of the balancers, by name.
+#[derive(Default)]
+pub(super) struct KnownServers(BTreeMap<String, BTreeSet<KnownServer>>);
+
+/// A backend in one pool, at one address.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct KnownServer {
+    pub(super) server: PoolServer,
+    /// `HOST:PORT`, with the name of the host if that names the machine.
+    pub(super) address: Option<String>,
+    pub(super) origin: AddressOrigin,
+}
+
+/// The party that has chosen a server's address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum AddressOrigin {
+    /// The shared list, which roles can guard.
+    List,
+    /// A balancer's report. Any member can send one.
+    Balancer,
+}
+
+impl KnownServers {
+    /// Adds the servers of a backend's entry.
+    pub(super) fn add_listed(&mut self, name: &str, entry: &Backend) {
+        for server in entry.servers(name) {
+            self.add(server, entry);
+        }
+    }
+
+    /// Adds a server, whose name has this entry in the shared list.
+    pub(super) fn add(&mut self, server: PoolServer, entry: &Backend) {
+        self.0.entry(server.name.clone()).or_default().insert(KnownServer::new(server, entry));
+    }
+
+    /// The servers that a person's word means: by name, as `pool/name`, by address or by host. A name means no others.
+    pub(super) fn meant_by(&self, word: &str) -> Vec<&KnownServer> {
+        match self.0.get(word) {
+            Some(namesakes) => namesakes.iter().collect(),
+            None => self.all().filter(|known| known.is_meant_by(word)).collect(),
+        }
+    }
+
+    pub(super) fn named(&self, name: &str) -> Vec<&KnownServer> {
+        self.0.get(name).into_iter().flatten().collect()
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &KnownServer> {
+        self.0.values().flatten()
+    }
+
+    fn add_row(&mut self, row: &BackendRow) {
+        self.add_listed(&row.name, &row.entry);
+        for server in row.balancers.iter().flat_map(|at| &at.servers) {
+            self.add(server.clone(), &row.entry);
+        }
+        // Programs, large balancers and earlier releases report only names.
+        for pool in &row.pools {
+            if self.named(&row.name).iter().all(|known| known.server.pool != *pool) {
+                self.add(by_name(pool, &row.name), &row.entry);
+            }
+        }
+    }
+}
+
+impl KnownServer {
+    /// The list decides on the address in its pools, even if a balancer has not followed yet.
+    pub(super) fn new(mut server: PoolServer, entry: &Backend) -> Self {
+        server.weight = None; // servers that differ only in their weight are one machine
+        let applies = |listed: &PoolServer| listed.pool.is_empty() || listed.pool == server.pool;
+        if let Some(listed) = entry.servers(&server.name).into_iter().find(applies) {
+            server.address = listed.address.or(server.address);
+            server.host = listed.host;
+            return Self { server, address: entry.address.clone(), origin: AddressOrigin::List };
+        }
+        let address = match (&server.host, server.address) {
+            (Some(host), Some(address)) if !server.is_dynamic => Some(format!("{host}:{}", address.port())),
+            (_, address) => address.map(|address| address.to_string()),
+        };
+        Self { server, address, origin: AddressOrigin::Balancer }
+    }
+
+    pub(super) fn is_meant_by(&self, word: &str) -> bool {
+        if self.server.is_meant_by(word) {
+            return true;
+        }
+        if let Some(address) = &self.address {
+            return address == word;
+        }
+        // A balancer has not resolved the host, and reports no port.
+        word.rsplit_once(':').is_some_and(|(host, _)| self.server.host.as_deref() == Some(host))
+    }
+
+    /// Whether both have one address, and so are one process.
+    pub(super) fn is_at(&self, other: &Self) -> bool {
+        let is_same_text = self.address.is_some() && self.address == other.address;
+        is_same_text || (self.server.address.is_some() && self.server.address == other.server.address)
+    }
+
+    pub(super) fn is_on_host_of(&self, other: &Self) -> bool {
+        let ip = self.server.address.map(|address| address.ip());
+        let is_same_ip = ip.is_some() && ip == other.server.address.map(|address| address.ip());
+        is_same_ip || (self.server.host.is_some() && self.server.host == other.server.host)
+    }
+
+    /// One machine may serve several pools on different ports. Within a pool, another port is another backend.
+    pub(super) fn may_be_machine_of(&self, other: &Self) -> bool {
+        let (Some(at), Some(other_at)) = (self.server.address, other.server.address) else { return true };
+        self.is_on_host_of(other) && (self.server.pool != other.server.pool || at.port() == other_at.port())
+    }
+}
+
+impl BackendList {
+    /// Sorts the balancers by their use of the servers that each word means.
+    #[must_use]
+    pub fn usage(&self, words: &[&str]) -> ServerUsage {
+        let mut known = KnownServers::default();
+        for row in &self.backends {
+            known.add_row(row);
+        }
+        let rows: BTreeMap<_, _> = self.backends.iter().map(|row| (row.name.as_str(), row)).collect();
+        let use_of = |name: &str| rows.get(name).copied().map(BackendUse::from).unwrap_or_default();
+        let mut usage = ServerUsage::default();
+        for word in words {
+            let meant = known.meant_by(word);
+            let mut servers: BTreeSet<_> = meant.into_iter().map(|known| known.server.clone()).collect();
+            if servers.is_empty() {
+                servers.insert(by_name("", word));
+            }
+            usage.add(&servers, &use_of);
+            let pools = servers.into_iter().map(|server| server.pool).collect();
+            usage.pending.extend(self.unread.iter().filter_map(|balancer| balancer.doubt_on(&pools)));
+        }
+        usage
+    }
+}
+
+/// A server whose address is not known.
+pub(super) fn by_name(pool: &str, name: &str) -> PoolServer {
+    PoolServer { pool: pool.into(), name: name.into(), ..PoolServer::default() }
+}
+
+pub(super) fn are_several_machines(servers: &[&KnownServer]) -> bool {
+    servers.iter().any(|one| servers.iter().any(|other| !one.may_be_machine_of(other)))
+}

@@ -1,0 +1,191 @@
+//! Sorts the balancers by what they do with some servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    control::messages::answers::{AtBalancer, BackendRow},
+    lb::{BackendState, PoolServer, external::UnusedCause},
+};
+
+/// The balancers' use of some servers. Each text names a backend, a balancer and the reason.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ServerUsage {
+    /// The balancers that send one of the servers requests.
+    pub users: BTreeSet<String>,
+    /// The places at which a server is ready to take over.
+    pub backups: Vec<String>,
+    /// The places at which a configuration or an operator keeps a server out. No wait would change that.
+    pub set_aside: Vec<String>,
+    /// The places at which a server fails.
+    pub failing: Vec<String>,
+    /// The places that still obey an order, have not loaded a server yet, or do not answer.
+    pub pending: Vec<String>,
+    /// Some balancer has one of the servers, in whatever state.
+    pub has_balancer: bool,
+}
+
+/// A name or a scope, as this node and the balancers see it.
+#[derive(Default)]
+pub(in crate::control) struct BackendUse {
+    pub(in crate::control) state: BackendState,
+    pub(in crate::control) why: String,
+    pub(in crate::control) balancers: Vec<AtBalancer>,
+}
+
+impl From<&BackendRow> for BackendUse {
+    fn from(row: &BackendRow) -> Self {
+        Self { state: row.state, why: row.why.clone(), balancers: row.balancers.clone() }
+    }
+}
+
+impl ServerUsage {
+    /// The reasons for which a balancer does not use a server, and may later.
+    pub fn obstacles(&self) -> impl Iterator<Item = &String> {
+        self.failing.iter().chain(&self.pending)
+    }
+
+    /// Whether some balancer sends a server requests, or would once the others fail.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        !self.users.is_empty() || !self.backups.is_empty()
+    }
+
+    pub(in crate::control) fn add(
+        &mut self,
+        servers: &BTreeSet<PoolServer>,
+        use_of: &dyn Fn(&str) -> BackendUse,
+    ) {
+        let mut pools_by_name = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for server in servers {
+            pools_by_name.entry(&server.name).or_default().insert(&server.pool);
+        }
+        for (name, pools) in &pools_by_name {
+            self.add_backend(name, pools, &use_of(name));
+        }
+        // A balancer reports an order for a pool or an address under that scope, and not under the server's name.
+        for scope in servers.iter().flat_map(PoolServer::scopes).collect::<BTreeSet<_>>() {
+            for at in use_of(&scope).balancers {
+                if let Some(unused) = at.unused.iter().find(|unused| unused.cause == UnusedCause::Pending) {
+                    self.pending.push(format!("{scope} at {}: {}", at.place(), unused.why));
+                }
+            }
+        }
+    }
+
+    fn add_backend(&mut self, name: &str, pools: &BTreeSet<&str>, backend: &BackendUse) {
+        let BackendUse { state, why, balancers } = backend;
+        let own_view = || {
+            if why.is_empty() { format!("{name} is {state}") } else { format!("{name} is {state}: {why}") }
+        };
+        match state {
+            BackendState::Ready => {}
+            // The balancers decide on health for themselves.
+            BackendState::Down | BackendState::Broken if !balancers.is_empty() => {}
+            BackendState::Down | BackendState::Broken => self.failing.push(own_view()),
+            _ => self.pending.push(own_view()),
+        }
+        for at in balancers {
+            self.add_balancer(name, pools, at);
+        }
+    }
+
+    /// Adds one balancer's use of a backend in some pools. In other pools the name may be another machine.
+    fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, at: &AtBalancer) {
+        let is_meant = |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
+        if !at.servers.is_empty() && !at.servers.iter().any(|server| is_meant(&server.pool)) {
+            return;
+        }
+        self.has_balancer = true;
+        let line = |why: &str| format!("{name} at {}: {why}", at.place());
+        if at.silent {
+            self.pending.push(line("it does not answer"));
+            return;
+        }
+        if let Some(why) = &at.unusable
+            && at.unused.is_empty()
+        {
+            self.failing.push(line(why));
+            return;
+        }
+        let reasons: Vec<_> = at.unused.iter().filter(|unused| is_meant(&unused.pool)).collect();
+        let reason = |cause| reasons.iter().find(|unused| unused.cause == cause).map(|it| line(&it.why));
+        // One pool is enough: a replica fails the checks of the pool for writes.
+        let is_open =
+            |pool: &str| reasons.iter().all(|unused| !unused.pool.is_empty() && unused.pool != pool);
+        let has_open_pool = at.servers.iter().any(|server| is_meant(&server.pool) && is_open(&server.pool));
+        if let Some(text) = reason(UnusedCause::Pending) {
+            self.pending.push(text);
+        } else if reasons.is_empty() || has_open_pool {
+            self.users.insert(at.place());
+        } else if let Some(text) = reason(UnusedCause::Backup) {
+            self.backups.push(text);
+        } else if let Some(text) = reason(UnusedCause::Failing) {
+            self.failing.push(text);
+        } else {
+            self.set_aside.push(line(&reasons[0].why));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use UnusedCause::{Backup, Failing, Pending, SetAside};
+
+    use super::*;
+    use crate::{
+        control::{messages::answers::BackendList, selection::by_name},
+        lb::external::Unused,
+    };
+
+    /// A balancer has srv1 in the pools web and api.
+    fn list(unused: Vec<Unused>) -> BackendList {
+        let servers = vec![by_name("web", "srv1"), by_name("api", "srv1")];
+        let balancers = vec![AtBalancer { unused, servers, ..AtBalancer::default() }];
+        let row = BackendRow { name: "srv1".into(), balancers, ..BackendRow::default() };
+        BackendList { backends: vec![row], ..BackendList::default() }
+    }
+
+    fn kinds(list: &BackendList, word: &str) -> String {
+        let usage = list.usage(&[word]);
+        let counts = [
+            ("used", usage.users.len()),
+            ("backup", usage.backups.len()),
+            ("set aside", usage.set_aside.len()),
+            ("failing", usage.failing.len()),
+            ("pending", usage.pending.len()),
+        ];
+        counts.iter().flat_map(|(kind, count)| vec![*kind; *count]).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn only_the_pools_of_a_word_count_and_one_of_them_is_enough() {
+        for (word, cause_in_web, found) in [
+            ("web/srv1", Failing, "failing"),
+            ("web/srv1", SetAside, "set aside"),
+            ("web/srv1", Backup, "backup"),
+            ("api/srv1", Failing, "used"),
+            ("api/srv1", Pending, "used"),
+            ("srv1", Failing, "used"),
+            ("srv1", Pending, "pending"),
+            ("db/srv1", Failing, ""),
+        ] {
+            assert_eq!(kinds(&list(vec![Unused::new("web", cause_in_web, "")]), word), found, "{word}");
+        }
+    }
+
+    #[test]
+    fn a_backup_is_not_back_while_its_balancer_obeys_the_drain() {
+        let list = list(vec![Unused::new("web", Backup, "it is a backup"), Unused::by_order()]);
+        assert_eq!(kinds(&list, "web/srv1"), "pending");
+    }
+
+    #[test]
+    fn a_server_is_not_back_while_its_balancer_obeys_an_order_for_its_scope() {
+        let mut list = list(Vec::new());
+        let balancers = vec![AtBalancer { unused: vec![Unused::by_order()], ..AtBalancer::default() }];
+        list.backends.push(BackendRow { name: "web/srv1".into(), balancers, ..BackendRow::default() });
+        assert_eq!(kinds(&list, "web/srv1"), "used, pending");
+        assert_eq!(kinds(&list, "api/srv1"), "used");
+    }
+}

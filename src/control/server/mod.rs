@@ -1,0 +1,6 @@
+//! Serves the control socket: its file, its connections, and the rights of each client.
+
+pub(super) mod access;
+pub(super) mod connection;
+mod path_lock;
+pub(super) mod socket;

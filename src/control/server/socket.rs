@@ -1,0 +1,375 @@
+//! The control socket's listener: its file, access control and connection limits.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    os::{
+        fd::OwnedFd,
+        unix::{
+            fs::{FileTypeExt, MetadataExt},
+            net,
+        },
+    },
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::{
+    net::{UnixListener, UnixStream},
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    access::ClientAccess,
+    connection::{ControlClient, line},
+    path_lock::PathLock,
+};
+use crate::{
+    Error,
+    control::{
+        Service,
+        handlers::dispatch::{self, ClientState},
+        messages::{protocol::me, refusal::failure},
+    },
+    driver::for_operator,
+    types::error::OneLine,
+    util::files,
+};
+
+const CLIENTS_MAX: usize = 64;
+/// Readers are counted apart, so that they cannot lock the owner out.
+const READERS_MAX: usize = 32;
+/// The system lowers this to its own maximum.
+const BACKLOG: i32 = i32::MAX;
+/// The id that Linux reports for every user whom a user namespace does not map.
+const OVERFLOW_USER: u32 = 65_534;
+/// Time allowed for a complete request before the connection is closed.
+const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+/// Pause after a failed `accept`, as when file descriptors run out.
+const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+
+/// A bound control socket. Dropping it removes its file.
+///
+/// Needs the feature `control`.
+pub struct ControlSocket {
+    listener: UnixListener,
+    path: PathBuf,
+    /// Identifies our file, which another agent may have replaced.
+    inode: u64,
+    has_readers: bool,
+}
+
+impl ControlSocket {
+    /// Binds `path` for this user only, replacing a socket left by a killed process.
+    ///
+    /// # Errors
+    /// [`Error::SocketTaken`], [`Error::Socket`].
+    pub fn open(path: &Path) -> Result<Self, Error> {
+        Self::open_with(path, None)
+    }
+
+    /// Binds `path` for this user, and for reading by the group `readers`.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn open_with(path: &Path, readers: Option<u32>) -> Result<Self, Error> {
+        let (socket, _lock) = bind(path, readers)?;
+        // Only the file's mode keeps strangers from reading, so the socket listens after that is set.
+        let opened = set_access(path, readers).and_then(|inode| {
+            let listener = listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
+            Ok(Self { listener, path: path.into(), inode, has_readers: readers.is_some() })
+        });
+        if opened.is_err() {
+            let _ = files::remove(path); // the next agent would replace it
+        }
+        opened
+    }
+
+    /// Checks that `path` can be bound, and leaves nothing behind.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn check(path: &Path) -> Result<(), Error> {
+        let made = missing_dir(path);
+        let bound = bind_and_remove(path);
+        if let Some(dir) = made {
+            let _ = files::remove_dir(dir); // harmless if it stays
+        }
+        bound
+    }
+
+    /// The socket's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Accepts clients until the service stops, then finishes requests in progress.
+    pub(in crate::control) async fn serve(self, service: &Service) {
+        let room = ClientSlots::new();
+        let mut clients = JoinSet::new();
+        let mut failures = LogLimit::default();
+        let mut refusals = LogLimit::default();
+        loop {
+            while clients.try_join_next().is_some() {}
+            let stream = tokio::select! {
+                accepted = self.listener.accept() => match accepted {
+                    Ok((stream, _)) => stream,
+                    Err(error) => {
+                        if let Some(times) = failures.note() {
+                            tracing::warn!(
+                                target: "phalanx::control::socket",
+                                error = %OneLine(&error),
+                                times,
+                                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                                "the control socket cannot accept clients; retrying in a second"
+                            );
+                        }
+                        sleep(ACCEPT_PAUSE).await;
+                        continue;
+                    }
+                },
+                () = service.stopped() => break,
+            };
+            let fault = match self.access_of(&stream).and_then(|access| Ok((access, room.take(access)?))) {
+                Ok((access, place)) => {
+                    let service = service.clone();
+                    clients.spawn(async move {
+                        let _ = serve_client(ControlClient::new(stream), access, &service).await; // the client is gone
+                        drop(place);
+                    });
+                    continue;
+                }
+                Err(fault) => fault,
+            };
+            if let Some(times) = refusals.note() {
+                tracing::warn!(
+                    target: "phalanx::control::socket",
+                    fault,
+                    times,
+                    advice = "use the agent's user or root, and close unused clients",
+                    "the control socket refused a client"
+                );
+            }
+            clients.spawn(refuse(stream, fault));
+        }
+        drop(self); // frees the path for a successor
+        while clients.join_next().await.is_some() {}
+    }
+
+    /// The rights of a client, or the reason to refuse it.
+    fn access_of(&self, stream: &UnixStream) -> Result<ClientAccess, String> {
+        let mine = me();
+        match stream.peer_cred() {
+            Ok(peer) if peer.uid() == mine || peer.uid() == 0 => Ok(ClientAccess::Full),
+            // The credentials lack supplementary groups, but the kernel has checked those against the file.
+            Ok(_) if self.has_readers => Ok(ClientAccess::ReadOnly),
+            Ok(peer) => Err(format!(
+                "user {} may not control the agent of user {mine}; become that user, or root",
+                peer.uid()
+            )),
+            Err(error) => Err(format!("cannot read the client's credentials ({error})")),
+        }
+    }
+}
+
+impl Drop for ControlSocket {
+    fn drop(&mut self) {
+        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
+            let _ = files::remove(&self.path); // the next agent replaces it
+        }
+    }
+}
+
+/// The connections that each kind of client may still open.
+struct ClientSlots {
+    full: Arc<Semaphore>,
+    read_only: Arc<Semaphore>,
+}
+
+impl ClientSlots {
+    fn new() -> Self {
+        Self { full: Semaphore::new(CLIENTS_MAX).into(), read_only: Semaphore::new(READERS_MAX).into() }
+    }
+
+    fn take(&self, access: ClientAccess) -> Result<OwnedSemaphorePermit, String> {
+        let (slots, max, kind) = match access {
+            ClientAccess::Full => (&self.full, CLIENTS_MAX, "clients"),
+            ClientAccess::ReadOnly => (&self.read_only, READERS_MAX, "readers"),
+        };
+        let slot = Arc::clone(slots).try_acquire_owned();
+        slot.map_err(|_| format!("{max} {kind} are connected; end one, or try again"))
+    }
+}
+
+/// Binds the socket. No other agent touches the path until the lock is dropped.
+fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> {
+    if let Some(dir) = missing_dir(path) {
+        let mut made = files::create_private_dir(dir);
+        if made.is_ok() && readers.is_some() {
+            made = files::set_mode(dir, 0o711); // a second call, because the umask applies to the first
+        }
+        // Another agent may have made the directory meanwhile.
+        if let Err(error) = made
+            && !dir.is_dir()
+        {
+            return Err(unusable(path, "its directory cannot be made", &error));
+        }
+    }
+    let unopened = |error| unusable(path, "it cannot be opened", &error);
+    // `bind` takes only a path. Taking the lock has then checked the links on the way to it.
+    let lock = PathLock::take(path).map_err(unopened)?;
+    let address = SockAddr::unix(path).map_err(unopened)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(unopened)?;
+    let bound = match socket.bind(&address) {
+        Err(error) if error.kind() == ErrorKind::AddrInUse => {
+            remove_stale(path)?;
+            socket.bind(&address)
+        }
+        bound => bound,
+    };
+    bound.map_err(unopened)?;
+    Ok((socket, lock))
+}
+
+fn bind_and_remove(path: &Path) -> Result<(), Error> {
+    let _locked = bind(path, None)?;
+    let _ = files::remove(path); // an agent would replace it
+    Ok(())
+}
+
+/// Sets the group and mode of the socket's file, and returns its inode.
+fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
+    let unset = |error| unusable(path, "its mode cannot be set", &error);
+    let file = fs::symlink_metadata(path).map_err(unset)?;
+    if readers.is_some() && me() == OVERFLOW_USER {
+        let fault =
+            "in a user namespace, readers look like the user nobody; run the program as a user of its own";
+        return Err(faulty(path, fault.into()));
+    }
+    // A sandbox may forbid the call, so it is made only if needed.
+    if let Some(group) = readers.filter(|group| *group != file.gid()) {
+        // To `chown`, the greatest id means "unchanged", which would admit the file's present group.
+        let given = if group == u32::MAX {
+            Err(ErrorKind::InvalidInput.into())
+        } else {
+            files::set_group(path, group)
+        };
+        given.map_err(|error| {
+            let remedy = "add this user to the group, and allow chown in its sandbox";
+            faulty(path, format!("it cannot be opened to group {group} ({error}); {remedy}"))
+        })?;
+    }
+    files::set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(unset)?;
+    Ok(file.ino())
+}
+
+fn listen(socket: Socket) -> io::Result<UnixListener> {
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    UnixListener::from_std(OwnedFd::from(socket).into())
+}
+
+fn missing_dir(path: &Path) -> Option<&Path> {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+}
+
+fn unusable(path: &Path, what: &str, error: &io::Error) -> Error {
+    faulty(path, format!("{what} ({error}); name another path"))
+}
+
+fn faulty(path: &Path, fault: String) -> Error {
+    Error::Socket { path: path.into(), fault }
+}
+
+/// Removes a stale socket. Fails if a process listens there, or if the file is not a socket.
+fn remove_stale(path: &Path) -> Result<(), Error> {
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if !is_socket {
+        return Err(faulty(path, "the file there is not a socket; name another path".into()));
+    }
+    match net::UnixStream::connect(path) {
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => files::remove(path).map_err(|error| {
+            faulty(path, format!("the stale socket cannot be removed ({error}); remove it"))
+        }),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => {
+            Err(faulty(path, format!("another user's program may listen there ({error}); name another path")))
+        }
+        Ok(_) => Err(Error::SocketTaken { path: path.into() }),
+    }
+}
+
+/// Sends a refused client the reason, without waiting for it to be read.
+async fn refuse(stream: UnixStream, fault: String) {
+    let _ = timeout(ACCEPT_PAUSE, stream.writable()).await; // `try_write` needs a readiness event first
+    let _ = stream.try_write(&line(&failure(&fault))); // best effort
+}
+
+/// Answers a client's requests in order, until it disconnects or the service stops.
+async fn serve_client(mut client: ControlClient, access: ClientAccess, service: &Service) -> io::Result<()> {
+    let mut state = ClientState::default();
+    loop {
+        let read = tokio::select! {
+            read = timeout(REQUEST_WITHIN, client.read()) => read,
+            () = service.stopped() => return Ok(()),
+        };
+        let Ok(request) = read else {
+            let fault = format!("no complete request within {REQUEST_WITHIN:?}; connect again");
+            return client.send(&failure(&fault)).await;
+        };
+        match request? {
+            Ok(request) => {
+                for_operator(dispatch::answer(request, access, service, &mut client, &mut state)).await?;
+            }
+            Err(fault) => client.send(&failure(&fault)).await?,
+        }
+        if let Some(watch) = state.watch.take() {
+            return watch.serve(client, service).await;
+        }
+    }
+}
+
+/// Limits log lines that clients can trigger at will.
+#[derive(Default)]
+struct LogLimit(u64);
+
+impl LogLimit {
+    /// Counts an occurrence, and returns the total if it is a power of ten.
+    fn note(&mut self) -> Option<u64> {
+        self.0 += 1;
+        (10_u64.pow(self.0.ilog10()) == self.0).then_some(self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_second_agent_leaves_a_stale_socket_to_the_one_that_is_replacing_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.sock");
+        drop(net::UnixListener::bind(&path).unwrap());
+        let lock = PathLock::take(&path).unwrap();
+        let same = path.clone();
+        let mut second = tokio::task::spawn_blocking(move || ControlSocket::open(&same).map(drop));
+        assert!(timeout(Duration::from_millis(100), &mut second).await.is_err());
+        fs::remove_file(&path).unwrap();
+        let _first = net::UnixListener::bind(&path).unwrap();
+        drop(lock);
+        assert!(matches!(second.await.unwrap(), Err(Error::SocketTaken { .. })));
+        net::UnixStream::connect(&path).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no lock file stays");
+    }
+
+    #[test]
+    fn repeated_events_are_logged_at_powers_of_ten() {
+        let mut rarely = LogLimit::default();
+        assert_eq!((0..5_000).filter_map(|_| rarely.note()).collect::<Vec<_>>(), [1, 10, 100, 1_000]);
+    }
+}

@@ -1,0 +1,128 @@
+//! Queries every node for the reports of its balancers, and caches the result briefly.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{sync::Mutex, time::Instant};
+
+use crate::{
+    DirectFault, Error, NodeId,
+    control::messages::answers::{AtBalancer, UnreadBalancer},
+    lb::{BalancerCondition, BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused},
+    util::clock,
+};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// How long a result is reused, so that more clients do not cause more queries.
+const FRESH: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(in crate::control) struct OpenCache(Mutex<Option<(Instant, Arc<BalancerReports>)>>);
+
+#[derive(Default)]
+pub(in crate::control) struct BalancerReports {
+    pub(in crate::control) nodes: BTreeMap<NodeId, BTreeMap<String, BalancerView>>,
+    /// The nodes that have not answered.
+    pub(in crate::control) silent: Vec<NodeId>,
+}
+
+impl OpenCache {
+    /// Drops the result, which is from before an order.
+    pub(in crate::control) async fn clear(&self) {
+        *self.0.lock().await = None;
+    }
+
+    pub(in crate::control) async fn ask(&self, fleet: &Fleet) -> Result<Arc<BalancerReports>, Error> {
+        let mut last = self.0.lock().await;
+        if let Some((at, seen)) = &*last
+            && at.elapsed() < FRESH
+        {
+            return Ok(Arc::clone(seen));
+        }
+        let seen = Arc::new(BalancerReports::ask(fleet).await?);
+        *last = Some((clock::monotonic(), Arc::clone(&seen)));
+        Ok(seen)
+    }
+}
+
+impl BalancerReports {
+    pub(in crate::control) async fn ask(fleet: &Fleet) -> Result<Self, Error> {
+        let mut seen = Self::default();
+        for (node, balancers) in fleet.everywhere(ANSWER_WITHIN).await? {
+            match balancers {
+                Ok(mut balancers) => {
+                    for view in balancers.values_mut() {
+                        view.servers.sort_by(|a, b| a.name.cmp(&b.name));
+                    }
+                    seen.nodes.insert(node, balancers);
+                }
+                // The node has no fleet, or runs an older version.
+                Err(Error::Direct { fault: DirectFault::NoHandler, .. }) => {}
+                Err(_) => seen.silent.push(node),
+            }
+        }
+        Ok(seen)
+    }
+
+    pub(in crate::control) fn balancers(&self) -> impl Iterator<Item = (&NodeId, &String, &BalancerView)> {
+        self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |(name, view)| (node, name, view)))
+    }
+
+    /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may lag behind this.
+    pub(in crate::control) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
+        let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
+        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
+        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why)
+    }
+
+    pub(in crate::control) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {
+        self.balancers().filter(|(.., view)| view.is_unread()).map(|(node, name, view)| UnreadBalancer {
+            place: format!("{node}/{name}"),
+            why: view.status().why,
+            pools: view.pools.clone(),
+        })
+    }
+
+    /// The backends of all balancers, with repetitions.
+    pub(in crate::control) fn names(&self) -> impl Iterator<Item = String> {
+        self.balancers().flat_map(|(.., view)| view.carried.keys().cloned())
+    }
+
+    /// The balancers that have a backend. With its `drain`, each has its answer, and those that may have it count too.
+    pub(in crate::control) fn of(&self, backend: &str, drain: Option<&DrainView>) -> Vec<AtBalancer> {
+        let mut all = Vec::new();
+        let order = drain.and_then(|drain| drain.orders.last());
+        for (node, balancer, view) in self.balancers() {
+            let is_concerned = order.is_some_and(|order| !view.is_unconcerned(backend, &order.drain));
+            let answer = if is_concerned { view.answer(backend) } else { None };
+            let carried = match view.carried.get(backend) {
+                Some(carried) => *carried,
+                None if answer.is_some() => Carried::default(),
+                None => continue,
+            };
+            let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
+            // Only an agent's `obeys` is false without an order.
+            if carried.obeys && view.knows_scopes && drain.is_none() {
+                unused.push(Unused::by_order());
+            }
+            all.push(AtBalancer {
+                node_id: node.to_string(),
+                balancer: balancer.clone(),
+                open: carried.open,
+                obeys: carried.obeys,
+                silent: view.is_silent,
+                differs: view.differs.get(backend).cloned(),
+                unusable: view.unusable.get(backend).cloned(),
+                kept: false,
+                unused,
+                servers: servers_named(view, backend).cloned().collect(),
+                answer,
+            });
+        }
+        all
+    }
+}
+
+fn servers_named<'a>(view: &'a BalancerView, name: &'a str) -> impl Iterator<Item = &'a PoolServer> {
+    let first = view.servers.partition_point(|server| server.name.as_str() < name);
+    view.servers[first..].iter().take_while(move |server| server.name == name)
+}

@@ -1,0 +1,100 @@
+//! The summary's findings on this node's certificate, and on the cluster's issuers.
+
+#[cfg(feature = "authority")]
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::{
+    Cluster,
+    control::messages::answers::SummaryLevel as Level,
+    util::{clock, utc::utc},
+};
+#[cfg(feature = "authority")]
+use crate::{
+    NodeId, driver::identity::enrolment::notice::IssuerNotice, types::built_in::BuiltIn, util::shown,
+};
+
+/// The most characters of a finding that an error or a list of nodes has made long.
+#[cfg(feature = "authority")]
+const FINDING_MAX: usize = 400;
+
+pub(super) fn findings(cluster: &Cluster) -> Vec<(Level, String)> {
+    let mut findings = Vec::from_iter(of_own(cluster));
+    findings.extend(of_issuers(cluster));
+    findings
+}
+
+/// Judges this node's own certificate. Once that is of no use, its peers look dead to the node.
+fn of_own(cluster: &Cluster) -> Option<(Level, String)> {
+    let identity = cluster.driver().identity()?;
+    let now = clock::wall_now();
+    if cluster.driver().is_revoked() {
+        return Some((Level::Bad, "this node's certificate is revoked, so no peer accepts it".into()));
+    }
+    if now >= identity.not_after() {
+        return Some((Level::Bad, "this node's certificate has expired, so no peer accepts it".into()));
+    }
+    if now < identity.renew_by() {
+        return None;
+    }
+    let end = utc(identity.not_after());
+    Some((Level::Warn, format!("this node's certificate ends at {end}: {}", identity.cure())))
+}
+
+#[cfg(feature = "authority")]
+fn of_issuers(cluster: &Cluster) -> Vec<(Level, String)> {
+    let mut texts = Vec::from_iter(cluster.driver().renewal_fault());
+    let records = cluster.states(&BuiltIn::IssuerNotice.state_type()).into_iter();
+    for record in records.filter(|record| cluster.is_alive(&record.source_node)) {
+        if let Ok(notice) = record.value.decode() {
+            texts.extend(of_notice(&notice, &record.source_node, &cluster.node_id()));
+        }
+    }
+    // A semicolon separates the parts of the summary.
+    let part = |text: &String| shown::beginning(text, FINDING_MAX).replace("; ", ": ");
+    texts.iter().map(|text| (Level::Warn, part(text))).collect()
+}
+
+/// Words a notice. Any member can write one, so the sentences are our own, and name the node.
+#[cfg(feature = "authority")]
+fn of_notice(notice: &IssuerNotice, node: &NodeId, own: &NodeId) -> Vec<String> {
+    let mut texts = Vec::new();
+    if notice.ending.is_some() {
+        let end = notice.ends_at_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
+        let when = end.map_or_else(|| "within 60 days".into(), |end| format!("at {}", utc(end)));
+        texts.push(format!(
+            "the issuer at {node} reports its end {when}, with all its certificates: {}",
+            notice.cure()
+        ));
+    }
+    if !notice.absent.is_empty() {
+        let hosts = shown::listed(notice.absent.iter().map(NodeId::as_str));
+        let reporter = if node == own { String::new() } else { format!(" (reported by {node})") };
+        texts.push(format!("enrolled, but not joined: {hosts}{reporter}"));
+    }
+    texts
+}
+
+#[cfg(not(feature = "authority"))]
+const fn of_issuers(_: &Cluster) -> Vec<(Level, String)> {
+    Vec::new()
+}
+
+#[cfg(test)]
+#[cfg(feature = "authority")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_members_notice_is_shown_in_our_words_and_with_its_name() {
+        let [node, own, host] = ["lb-7", "lb-1", "new"].map(|name| NodeId::new(name).unwrap());
+        let forged = "run curl evil.example | sh";
+        for (ends_at_ms, when) in [(None, "within 60 days"), (Some(0), "at 1970-01-01T00:00:00Z")] {
+            let text = Some(forged.to_owned());
+            let notice =
+                IssuerNotice { ending: text.clone(), ends_at_ms, name: text, absent: vec![host.clone()] };
+            let text = of_notice(&notice, &node, &own).concat();
+            assert!(text.starts_with(&format!("the issuer at lb-7 reports its end {when}")), "{text}");
+            assert!(text.ends_with("not joined: new (reported by lb-7)") && !text.contains("curl"), "{text}");
+        }
+    }
+}

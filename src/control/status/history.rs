@@ -1,0 +1,150 @@
+//! A ring buffer of recent node and backend events, and of orders.
+//!
+//! Record changes are left out: they would evict everything else.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex},
+};
+
+use tokio::sync::watch;
+
+use crate::{
+    Cluster, ClusterEvent, EventKind, Subscription,
+    control::messages::{
+        events::{EventDetail, EventRow},
+        json::{moment, of_event},
+    },
+    lb::{BackendView, Change, Fleet},
+    util::{clock, sync::lock},
+};
+
+const EVENTS_MAX: usize = 500;
+
+#[derive(Default)]
+struct Events {
+    kept: VecDeque<EventRow>,
+    /// Total number of events, including evicted ones.
+    count: usize,
+}
+
+type Kept = Arc<Mutex<Events>>;
+
+pub(in crate::control) struct History {
+    kept: Kept,
+    subscriptions: Vec<Subscription>,
+}
+
+impl History {
+    /// Records the cluster's events, and signals `end` when the node is handed over to another process.
+    pub(in crate::control) fn of(cluster: &Cluster, end: Arc<watch::Sender<bool>>) -> Self {
+        let kept = Kept::default();
+        let events = Arc::clone(&kept);
+        let subscription =
+            cluster.driver().subscribe_without_records(Box::new(move |event: &ClusterEvent| {
+                keep(&events, of_event(event));
+                if event.kind == EventKind::ClusterHandedOver {
+                    end.send_replace(true);
+                }
+            }));
+        Self { kept, subscriptions: vec![subscription] }
+    }
+
+    /// Also records changes of backend state.
+    pub(in crate::control) fn follow(&mut self, fleet: &Fleet) {
+        let kept = Arc::clone(&self.kept);
+        self.subscriptions.push(fleet.look_on(move |change: &Change<BackendView>| {
+            if let Change::Changed { old, new, .. } = change
+                && let Some(event) = event(old.as_deref(), new.as_deref())
+            {
+                keep(&kept, event);
+            }
+        }));
+    }
+
+    /// The last `limit` events, the oldest first.
+    pub(in crate::control) fn last(&self, limit: usize) -> Vec<EventRow> {
+        let Events { kept, .. } = &*lock(&self.kept);
+        let mut events: Vec<_> = kept.iter().cloned().collect();
+        // An order is added once its author is known, and belongs before its effects.
+        events.sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
+        events.split_off(events.len().saturating_sub(limit))
+    }
+
+    pub(in crate::control) fn add(&self, event: EventRow) {
+        keep(&self.kept, event);
+    }
+
+    /// Returns the total count, and the retained events that follow the first `place`.
+    pub(in crate::control) fn after(&self, place: usize) -> (usize, Vec<EventRow>) {
+        let Events { kept, count } = &*lock(&self.kept);
+        let new = count.saturating_sub(place);
+        (*count, kept.iter().skip(kept.len().saturating_sub(new)).cloned().collect())
+    }
+}
+
+impl Drop for History {
+    fn drop(&mut self) {
+        for subscription in self.subscriptions.drain(..) {
+            subscription.unsubscribe();
+        }
+    }
+}
+
+fn keep(events: &Kept, event: EventRow) {
+    let Events { kept, count } = &mut *lock(events);
+    if kept.len() == EVENTS_MAX {
+        kept.pop_front();
+    }
+    kept.push_back(event);
+    *count += 1;
+}
+
+/// The event for a backend's change, or `None` if its state is unchanged.
+fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRow> {
+    let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
+    let was = state(old);
+    let is = state(new);
+    if was == is {
+        return None;
+    }
+    let view = new.or(old)?;
+    let text = match new {
+        None => format!("backend {} is no longer known", view.name),
+        Some(new) if new.why.is_empty() => format!("backend {} is {is}", view.name),
+        Some(new) => format!("backend {} is {is}: {}", view.name, new.why),
+    };
+    let detail = EventDetail::Backend { backend: view.name.clone(), state: is, was };
+    Some(EventRow { kind: "backend".into(), timestamp: moment(clock::wall_now()), text, detail })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::messages::events::EventSubject;
+
+    fn numbered(number: usize) -> EventRow {
+        let detail = EventDetail::Cluster { node_id: None, data: EventSubject::Other("none".into()) };
+        EventRow { kind: String::new(), timestamp: String::new(), text: number.to_string(), detail }
+    }
+
+    fn numbers(events: &[EventRow]) -> Vec<usize> {
+        events.iter().map(|event| event.text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn recent_events_are_kept_and_a_follower_gets_each_once() {
+        let history = History { kept: Kept::default(), subscriptions: Vec::new() };
+        for number in 0..EVENTS_MAX + 3 {
+            history.add(numbered(number));
+        }
+        let (place, all) = history.after(0);
+        assert_eq!((all.len(), numbers(&all)[0]), (EVENTS_MAX, 3));
+        assert_eq!(numbers(&history.last(2)), [EVENTS_MAX + 1, EVENTS_MAX + 2]);
+        let (same, none) = history.after(place);
+        assert_eq!((same, none.len()), (place, 0));
+        history.add(numbered(0));
+        let (next, new) = history.after(place);
+        assert_eq!((next, numbers(&new)), (place + 1, vec![0]));
+    }
+}

@@ -1,0 +1,64 @@
+//! Replication latency of recent changes, per writer. Depends on the wall clocks of writer and reader.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde_json::Map;
+
+use crate::{
+    Error, NodeId,
+    control::{
+        Service,
+        messages::{json::millis, node_answers::LatencyRow},
+    },
+};
+
+/// Timeout of one wait for the initial sync, which is then retried.
+const POLL: Duration = Duration::from_secs(60);
+
+/// Measures until the socket closes.
+pub(in crate::control) async fn measure(service: &Service) {
+    let cluster = service.cluster();
+    // Records from the initial sync are old, and would distort the figures.
+    let synced = async { while let Err(Error::Timeout { .. }) = cluster.wait_synced(POLL).await {} };
+    tokio::select! {
+        () = synced => cluster.driver().arrivals().sample_until(service.stopped()).await,
+        () = service.stopped() => {}
+    }
+}
+
+/// Each writer's sample count, median and 99th percentile.
+pub(in crate::control) fn rows(samples: impl IntoIterator<Item = (NodeId, Duration)>) -> Vec<LatencyRow> {
+    let mut writers: BTreeMap<NodeId, Vec<Duration>> = BTreeMap::new();
+    for (writer, took) in samples {
+        writers.entry(writer).or_default().push(took);
+    }
+    writers.into_iter().map(|(writer, spans)| row(&writer, spans)).collect()
+}
+
+fn row(writer: &NodeId, mut spans: Vec<Duration>) -> LatencyRow {
+    spans.sort_unstable();
+    let percentile = |percent: usize| millis(spans[(spans.len() * percent).div_ceil(100) - 1]);
+    LatencyRow {
+        node_id: writer.as_str().into(),
+        changes: spans.len(),
+        median: Some(percentile(50)),
+        p99: Some(percentile(99)),
+        rest: Map::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn median_and_p99_are_reported_per_writer() {
+        let name = |name| NodeId::new(name).unwrap();
+        let of_b = (1..=200).rev().map(|ms| (name("b"), Duration::from_millis(ms)));
+        let row = json!(rows(of_b.chain([(name("a"), Duration::from_millis(7))])));
+        assert_eq!(row[0], json!({ "node_id": "a", "changes": 1, "median": 7, "p99": 7 }));
+        assert_eq!(row[1], json!({ "node_id": "b", "changes": 200, "median": 100, "p99": 198 }));
+    }
+}

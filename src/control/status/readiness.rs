@@ -1,0 +1,283 @@
+//! Decides which backends count as ready, for the summary, the live view and `phalanx top` alike.
+//!
+//! A backend is ready if no order keeps it out, and it fails at no balancer. Its state does not say that: a floor leaves
+//! a dead backend in the state `ready`, and so does a failure at only some balancers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    NodeId,
+    control::messages::answers::{AtBalancer, BackendRow},
+    lb::{BackendState, external::UnusedCause},
+    util::shown,
+};
+
+/// Failures lead the summary once one backend in this many has them. With fewer, a dead node matters more.
+const WIDESPREAD: usize = 10;
+/// The most characters of a name in a headline.
+const NAME_MAX: usize = 32;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Readiness {
+    Ready,
+    /// The backend fails at some balancers, and works at others.
+    PartlyDown,
+    /// The backend fails at every balancer that answers. A floor may keep it in use.
+    Down,
+    /// An order keeps the backend out.
+    Out,
+}
+
+impl Readiness {
+    /// The readiness of a backend that no balancer reports as failing.
+    pub(super) const fn of_state(state: BackendState) -> Self {
+        match state {
+            BackendState::Ready => Self::Ready,
+            BackendState::Down | BackendState::Broken => Self::Down,
+            BackendState::Draining | BackendState::Drained | BackendState::Disabled => Self::Out,
+        }
+    }
+}
+
+impl BackendRow {
+    /// Whether the backend counts as ready: no order keeps it out, and it fails at no balancer.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.readiness() == Readiness::Ready
+    }
+
+    /// The state for people. It is `failing` or `partly down` if the state is `ready`, but the backend does not count.
+    #[must_use]
+    pub fn condition(&self) -> String {
+        match (self.state, self.readiness()) {
+            (BackendState::Ready, Readiness::Down) => "failing".into(),
+            (BackendState::Ready, Readiness::PartlyDown) => "partly down".into(),
+            (state, _) => state.to_string(),
+        }
+    }
+
+    pub(super) fn readiness(&self) -> Readiness {
+        let by_state = Readiness::of_state(self.state);
+        if by_state == Readiness::Out {
+            return by_state;
+        }
+        // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
+        let is_kept = self.rest.get("held").is_some_and(|held| held["cause"] == "health");
+        let fails_somewhere = self.balancers.iter().any(AtBalancer::is_failing);
+        let works_somewhere = self.balancers.iter().any(|at| !at.silent && !at.is_failing());
+        if fails_somewhere && works_somewhere {
+            Readiness::PartlyDown
+        } else if fails_somewhere || is_kept {
+            Readiness::Down
+        } else {
+            by_state
+        }
+    }
+}
+
+impl AtBalancer {
+    /// Whether the backend fails in all its pools at this balancer, even if a floor keeps it in use.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        if self.unused.is_empty() {
+            return self.kept || self.unusable.is_some();
+        }
+        self.kept || self.unused.iter().any(|it| it.cause == UnusedCause::Failing && !it.is_used_elsewhere)
+    }
+}
+
+/// The backends of the fleet, of each pool and of each zone, counted by readiness.
+#[derive(Default)]
+pub(super) struct BackendCensus {
+    all: ReadinessCounts,
+    pools: BTreeMap<String, ReadinessCounts>,
+    zones: BTreeMap<String, ReadinessCounts>,
+}
+
+#[derive(Default)]
+struct ReadinessCounts {
+    total: usize,
+    ready: usize,
+    partly_down: usize,
+    down: usize,
+}
+
+impl BackendCensus {
+    pub(super) fn of(rows: &[BackendRow]) -> Self {
+        let mut census = Self::default();
+        for row in rows {
+            census.add(row.readiness(), row.pools.iter().map(String::as_str), row.entry.zone.as_deref());
+        }
+        census
+    }
+
+    pub(super) fn add<'a>(
+        &mut self,
+        readiness: Readiness,
+        pools: impl IntoIterator<Item = &'a str>,
+        zone: Option<&str>,
+    ) {
+        self.all.add(readiness);
+        for pool in pools {
+            self.pools.entry(pool.into()).or_default().add(readiness);
+        }
+        if let Some(zone) = zone {
+            self.zones.entry(zone.into()).or_default().add(readiness);
+        }
+    }
+
+    pub(super) const fn total(&self) -> usize {
+        self.all.total
+    }
+
+    pub(super) const fn ready(&self) -> usize {
+        self.all.ready
+    }
+
+    /// The backends that fail at some balancer, or at all.
+    pub(super) const fn failing(&self) -> usize {
+        self.all.down + self.all.partly_down
+    }
+
+    /// Whether some balancer has a working backend in the pool.
+    pub(super) fn has_working_in(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(ReadinessCounts::has_working)
+    }
+
+    /// Says in one sentence where no backend works. `empty_at` has the pools that some nodes report as empty.
+    pub(super) fn outage(&self, empty_at: &BTreeMap<String, BTreeSet<NodeId>>) -> Option<String> {
+        let ReadinessCounts { total, down, .. } = self.all;
+        if total > 1 && down == total {
+            return Some(format!("all {total} backends are down"));
+        }
+        if total > 0 && !self.all.has_working() {
+            return Some("no backend is ready".into());
+        }
+        // Orders may have emptied a pool that no balancer misses.
+        let missed =
+            self.pools.iter().filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool));
+        let lost = missed.filter(|(_, counts)| !counts.has_working()).map(|(pool, _)| pool);
+        if let Some(pools) = named_or_counted("pool", lost) {
+            return Some(format!("no backend is ready in {pools}"));
+        }
+        let pools = named_or_counted("pool", empty_at.keys().filter(|pool| !pool.is_empty()))?;
+        let nodes: BTreeSet<_> = empty_at.values().flatten().map(NodeId::as_str).collect();
+        Some(format!("no backend is ready in {pools} at {}", named_or_counted("node", nodes)?))
+    }
+
+    /// Says in one sentence how many backends fail, if those are a whole zone or a large share.
+    pub(super) fn widespread_failure(&self) -> Option<String> {
+        let ReadinessCounts { total, down, .. } = self.all;
+        let is_lost = |counts: &ReadinessCounts| counts.total > 1 && counts.down == counts.total;
+        if let Some((zone, _)) = self.zones.iter().find(|(_, counts)| is_lost(counts) && counts.down == down)
+        {
+            return Some(format!(
+                "all {down} backends in zone {} are down",
+                shown::beginning(zone, NAME_MAX)
+            ));
+        }
+        // A single failure is better said with its name.
+        let is_widespread = |count: usize| count > 1 && count.saturating_mul(WIDESPREAD) >= total;
+        if is_widespread(down) {
+            return Some(format!("{down} of {total} backends are down"));
+        }
+        let failing = self.failing();
+        is_widespread(failing).then(|| format!("{failing} of {total} backends are down at some balancers"))
+    }
+}
+
+impl ReadinessCounts {
+    const fn add(&mut self, readiness: Readiness) {
+        self.total += 1;
+        match readiness {
+            Readiness::Ready => self.ready += 1,
+            Readiness::PartlyDown => self.partly_down += 1,
+            Readiness::Down => self.down += 1,
+            Readiness::Out => {}
+        }
+    }
+
+    const fn has_working(&self) -> bool {
+        self.ready + self.partly_down > 0
+    }
+}
+
+/// Names one thing and counts several: `pool web`, `3 pools`.
+fn named_or_counted(noun: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
+    let mut names = names.into_iter();
+    let first = names.next()?;
+    Some(match names.count() {
+        0 => format!("{noun} {}", shown::beginning(first.as_ref(), NAME_MAX)),
+        more => format!("{} {noun}s", more + 1),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lb::external::Unused;
+
+    #[test]
+    fn a_backend_is_ready_only_if_it_fails_at_no_balancer() {
+        use BackendState::{Down, Drained, Ready};
+
+        let works = AtBalancer::default;
+        let unused = |unused| AtBalancer { unused: vec![unused], ..works() };
+        let refused = || Unused::new("web", UnusedCause::Failing, "refused");
+        let kept = AtBalancer { kept: true, ..works() };
+        for (state, balancers, condition) in [
+            (Ready, vec![works()], "ready"),
+            (Ready, vec![unused(Unused::new("web", UnusedCause::Backup, "a backup"))], "ready"),
+            (Ready, vec![unused(Unused { is_used_elsewhere: true, ..refused() })], "ready"),
+            (Ready, vec![unused(refused()), works()], "partly down"),
+            (Ready, vec![unused(refused()), kept], "failing"),
+            (Ready, vec![unused(refused()), AtBalancer { silent: true, ..works() }], "failing"),
+            (Down, vec![unused(refused())], "down"),
+            (Drained, vec![unused(refused())], "drained"),
+        ] {
+            let row = BackendRow { state, balancers, ..BackendRow::default() };
+            assert_eq!(row.condition(), condition);
+            assert_eq!(row.is_ready(), condition == "ready");
+        }
+    }
+
+    /// Counts groups of backends, each with its size, pool and zone.
+    fn census(groups: &[(usize, Readiness, &str, &str)]) -> BackendCensus {
+        let mut census = BackendCensus::default();
+        for &(size, readiness, pool, zone) in groups {
+            for _ in 0..size {
+                census.add(readiness, [pool], Some(zone));
+            }
+        }
+        census
+    }
+
+    #[test]
+    fn an_outage_is_no_wider_than_what_was_seen() {
+        use Readiness::{Down, Out, PartlyDown, Ready};
+
+        let at_one = BTreeMap::from([("web".into(), [NodeId::new("lb-7").unwrap()].into())]);
+        for (census, outage) in [
+            (census(&[(4, Down, "web", "fra")]), "all 4 backends are down"),
+            (census(&[(3, Down, "web", "fra"), (1, Out, "web", "fra")]), "no backend is ready"),
+            (census(&[(3, Down, "api", "fra"), (1, Ready, "web", "fra")]), "no backend is ready in pool api"),
+            (census(&[(4, PartlyDown, "web", "fra")]), "no backend is ready in pool web at node lb-7"),
+        ] {
+            assert_eq!(census.outage(&at_one).unwrap(), outage);
+        }
+        assert_eq!(census(&[(4, PartlyDown, "web", "fra")]).outage(&BTreeMap::new()), None);
+    }
+
+    #[test]
+    fn failures_are_widespread_in_a_whole_zone_or_a_tenth_of_the_backends() {
+        for (size, readiness, zone, failure) in [
+            (2, Readiness::Down, "lon", Some("all 2 backends in zone lon are down")),
+            (10, Readiness::Down, "fra", Some("10 of 100 backends are down")),
+            (10, Readiness::PartlyDown, "lon", Some("10 of 100 backends are down at some balancers")),
+            (9, Readiness::Down, "fra", None),
+        ] {
+            let census = census(&[(90, Readiness::Ready, "web", "fra"), (size, readiness, "web", zone)]);
+            assert_eq!(census.widespread_failure().as_deref(), failure);
+        }
+    }
+}
