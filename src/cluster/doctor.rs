@@ -15,7 +15,7 @@ use crate::{
         seeds_in,
     },
     identity::{Phase, examine},
-    net::reach,
+    net::reachability,
     util::{clock, files::Replacement, shown},
 };
 #[cfg(feature = "authority")]
@@ -269,7 +269,7 @@ fn out_of_reach(config: &Config) -> Vec<String> {
 /// Warns of a seed if each of its addresses has a lasting obstacle. A closed port is none.
 fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
     let addresses = seed.to_socket_addrs().ok()?;
-    let obstacles: Vec<_> = addresses.map(|to| reach::obstacle_now(bound, to)).collect();
+    let obstacles: Vec<_> = addresses.map(|to| reachability::obstacle_now(bound, to)).collect();
     if obstacles.iter().any(|obstacle| obstacle.as_ref().is_none_or(|obstacle| obstacle.is_absence)) {
         return None;
     }

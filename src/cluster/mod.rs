@@ -2,7 +2,7 @@
 
 mod direct;
 pub(crate) mod doctor;
-mod kinds;
+mod kind_mismatch;
 mod maps;
 mod roles;
 mod state;

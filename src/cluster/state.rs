@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{Cluster, check_type};
 use crate::{
     Error, Holders, Options, Spread, StateStream, StateType, SyncableState, Value, WriteOptions,
-    driver::Core, lb::value, wire::limits,
+    driver::Core, lb::record_check, wire::limits,
 };
 
 /// Shared state.
@@ -305,7 +305,7 @@ impl Cluster {
         }
         let mut last = None;
         for order in self.states(&state_type) {
-            if value::is_order_for(key, &order.key)
+            if record_check::is_order_for(key, &order.key)
                 && let Some(removed) = remove(&order.key)
             {
                 last = Some(removed);
@@ -466,7 +466,7 @@ impl Cluster {
         if !self.driver().has_table(state_type) || self.driver().has_provider(state_type) {
             return Ok(());
         }
-        value::check(state_type, key, value)
+        record_check::check(state_type, key, value)
     }
 
     fn check_key(&self, state_type: &StateType, key: &str) -> Result<(), Error> {

@@ -8,7 +8,7 @@ use crate::{Error, NodeId};
 #[cfg(feature = "authority")]
 use crate::{
     Token,
-    identity::enrolment::newcomer::{Newcomer, needs_token},
+    identity::enrolment::host_files::{Newcomer, needs_token},
     util::clock,
 };
 

@@ -13,7 +13,7 @@ use super::{
     file::read_bounded,
     keys::{ConfigField, Given, PROFILE, file_keys, slot, unquoted, variable},
     misplaced,
-    nearest::{distance, nearest},
+    suggestions::{distance, nearest},
     syntax::{self, Source, line_at},
 };
 use crate::{ConfigFault, Error, util::shown};

@@ -5,7 +5,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::{
     keys::{ConfigField, file_keys, slot},
-    nearest::nearest,
+    suggestions::nearest,
     syntax::Source,
 };
 

@@ -9,8 +9,8 @@ mod file;
 mod keys;
 mod load;
 mod misplaced;
-mod nearest;
 mod seeds_file;
+mod suggestions;
 mod syntax;
 mod tls_options;
 
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(all(feature = "control", unix))]
 pub use self::keys::located;
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::nearest::distance;
+pub(crate) use self::suggestions::distance;
 pub(crate) use self::{
     address::{Advertise, Host, Seed, is_loopback},
     check::Checked,

@@ -15,7 +15,7 @@ use webpki::BorrowedCertRevocationList;
 use super::{
     crypto::{algorithm, digest, is_accepted, is_signed_by},
     file::fault,
-    marks::Enrolled,
+    subject_terms::Enrolled,
     x509::{self, Facts, ListFacts, Scope},
 };
 use crate::{Error, util::sync::lock};

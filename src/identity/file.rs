@@ -9,7 +9,7 @@ use std::{
 use zeroize::{Zeroize, Zeroizing};
 
 #[cfg(unix)]
-use super::mode;
+use super::key_permissions;
 use crate::{
     Error,
     util::{
@@ -91,7 +91,7 @@ fn unreadable(path: &Path, source: io::Error) -> Error {
     let remedy = match source.kind() {
         io::ErrorKind::NotFound => "check the path; relative paths are relative to the configuration file",
         #[cfg(unix)]
-        io::ErrorKind::PermissionDenied => mode::remedy_for_unreadable(path),
+        io::ErrorKind::PermissionDenied => key_permissions::remedy_for_unreadable(path),
         #[cfg(not(unix))]
         io::ErrorKind::PermissionDenied => "let the user this process runs as read it",
         _ => "check the path",
@@ -105,7 +105,7 @@ fn refuse_open_mode(path: &Path, what: &str, metadata: &Metadata) -> Result<(), 
 
     match mode_fault(metadata.mode(), metadata.uid()) {
         None => Ok(()),
-        Some(text) => Err(fault(named(what, path), text, mode::remedy(path, metadata.uid()))),
+        Some(text) => Err(fault(named(what, path), text, key_permissions::remedy(path, metadata.uid()))),
     }
 }
 

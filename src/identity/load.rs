@@ -10,7 +10,7 @@ use super::{
     examine,
     file::fault,
     key::Key,
-    pem, signer, term, x509,
+    pem, signer, validity, x509,
 };
 use crate::Error;
 
@@ -191,7 +191,7 @@ impl Own {
         }
         let not_before = facts.iter().map(|facts| facts.not_before).max().unwrap_or(SystemTime::UNIX_EPOCH);
         let known: Vec<_> = roots.iter().filter_map(|root| x509::facts(root).ok()).collect();
-        let endings = term::endings(&term::path(&facts, &known, authorities::has_issued));
+        let endings = validity::endings(&validity::path(&facts, &known, authorities::has_issued));
         let not_after = endings.iter().map(|ending| ending.term.end).min().unwrap_or(SystemTime::UNIX_EPOCH);
         Ok(Self {
             serial: facts[0].serial.clone(),

@@ -1,6 +1,6 @@
 //! Node identities and peer authentication: certificates, keys, trust roots and revocation lists. Opens no socket.
 //!
-//! - The node's own [`Identity`]: `load` reads it, `save` writes it, `lists` keeps its revocation lists, and `checks`
+//! - The node's own [`Identity`]: `load` reads it, `save` writes it, `revocation_lists` keeps its revocation lists, and `checks`
 //!   says whether a node may run with it.
 //! - Peers: `trust` validates their chains, `rights` finds their grants, and `signer` signs and verifies claims.
 //! - New certificates: `authority` issues them, and `enrolment` has tokens and issuers.
@@ -20,20 +20,20 @@ pub(crate) mod examine;
 pub(crate) mod file;
 mod in_force;
 mod key;
-mod lists;
-mod load;
-mod marks;
 #[cfg(unix)]
-mod mode;
+mod key_permissions;
+mod load;
 mod name_rule;
 mod pem;
+mod revocation_lists;
 mod rights;
 mod save;
 mod signer;
 pub(crate) mod spiffe;
-pub(crate) mod term;
+mod subject_grants;
+mod subject_terms;
 mod trust;
-mod units;
+pub(crate) mod validity;
 mod x509;
 
 use std::{fmt, sync::Arc, time::SystemTime};
@@ -58,12 +58,12 @@ pub(crate) use self::{
     crypto::{digest, provider},
     device::{Device, KeyUse},
     in_force::{Credentials, InForce},
-    lists::ListOutcome,
     name_rule::NameRule,
+    revocation_lists::ListOutcome,
     signer::{Signer, is_by},
     spiffe::SpiffeName,
-    term::{Ending, Phase},
     trust::{Peer, Policy, Rejection, RejectionKind, Role, Trust},
+    validity::{Ending, Phase},
     x509::written,
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]

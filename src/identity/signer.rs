@@ -15,7 +15,7 @@ use super::{
     authorities::encoded_len,
     device::{Device, KeyUse, SignResult},
     file::fault,
-    term,
+    validity,
     x509::{self, Facts},
 };
 use crate::{Error, NodeId, types::grants::SignerRights};
@@ -61,7 +61,7 @@ impl Signer {
         let chain: Vec<Facts> =
             decode_chain(chain)?.iter().map(x509::facts).collect::<Result<_, _>>().ok()?;
         // The chain was validated, so comparing names is enough.
-        let path = term::path(&chain, &self.known, |issuer, below| issuer.subject == below.issuer);
+        let path = validity::path(&chain, &self.known, |issuer, below| issuer.subject == below.issuer);
         let terms = || path.iter().map(|certificate| certificate.term());
         Some((terms().map(|term| term.end).min()?, terms().map(|term| term.renew_by()).min()?))
     }

@@ -18,7 +18,7 @@ use x509_parser::{
     x509::{SubjectPublicKeyInfo, X509Name, X509Version},
 };
 
-use super::{marks::SubjectMarks, units::grants_in};
+use super::{subject_grants::grants_in, subject_terms::SubjectMarks};
 use crate::Grants;
 
 /// The parsed fields of a certificate.

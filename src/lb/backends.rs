@@ -25,7 +25,7 @@ pub(crate) use self::{
     listing::{Author, EntryField, EntryOwner, Listing},
 };
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, check, list::SharedList};
+use super::{Change, ChangeStream, list::SharedList, validate};
 use crate::driver::Core;
 use crate::{
     Cluster, Error, StateType, Subscription,
@@ -129,7 +129,7 @@ impl Backend {
     pub(crate) fn check_new(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| human::is_mistyped_ip(address)) {
             let fault = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
-            return Err(check::refused("the address", shown::quoted(address), fault));
+            return Err(validate::refused("the address", shown::quoted(address), fault));
         }
         self.check_pools()?;
         self.labels.check()?;
@@ -157,17 +157,17 @@ impl Backend {
         let count = self.pools().count();
         if count > OWN_POOLS_MAX {
             let fault = format!("a backend is in at most {OWN_POOLS_MAX} pools");
-            return Err(check::refused("a count", count.to_string(), &fault));
+            return Err(validate::refused("a count", count.to_string(), &fault));
         }
         if count > 1 && self.pools().any(str::is_empty) {
-            return Err(check::refused(
+            return Err(validate::refused(
                 "a pool name",
                 "0 bytes".into(),
                 "each of several pools needs a name",
             ));
         }
         for pool in &self.other_pools {
-            check::text("the pool", pool)?;
+            validate::text("the pool", pool)?;
         }
         Ok(())
     }
@@ -189,11 +189,11 @@ impl Backend {
     fn check(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| !is_address(address)) {
             let fault = "use ip:port, [ipv6]:port or host:port";
-            return Err(check::refused("the address", shown::quoted(address), fault));
+            return Err(validate::refused("the address", shown::quoted(address), fault));
         }
-        check::text("the zone", self.zone.as_deref().unwrap_or_default())?;
-        check::text("the pool", self.pool.as_deref().unwrap_or_default())?;
-        check::text("the reason", self.disabled.as_deref().unwrap_or_default())
+        validate::text("the zone", self.zone.as_deref().unwrap_or_default())?;
+        validate::text("the pool", self.pool.as_deref().unwrap_or_default())?;
+        validate::text("the reason", self.disabled.as_deref().unwrap_or_default())
     }
 }
 

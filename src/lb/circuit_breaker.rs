@@ -8,7 +8,7 @@ use super::live_nodes::{Live, rank};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register};
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, check};
+use super::{Change, ChangeStream, validate};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, util::sync::DeferredLogs};
 
 /// Whether requests pass. The order is that of severity.
@@ -51,7 +51,7 @@ impl Breaker {
 /// A rate outside 0 to 1 makes a peer's value unreadable.
 fn a_rate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
     let rate = f64::deserialize(deserializer)?;
-    check::rate("the error rate", rate).map(|()| rate).map_err(serde::de::Error::custom)
+    validate::rate("the error rate", rate).map(|()| rate).map_err(serde::de::Error::custom)
 }
 
 /// One node's breaker for a target.
@@ -123,8 +123,8 @@ impl CircuitRule {
     fn check(self) -> Result<(), Error> {
         match self {
             Self::MostSevere => Ok(()),
-            Self::AtLeast(least) => check::count("the rule AtLeast", least),
-            Self::Fraction(share) => check::share("the rule Fraction", share),
+            Self::AtLeast(least) => validate::count("the rule AtLeast", least),
+            Self::Fraction(share) => validate::share("the rule Fraction", share),
         }
     }
 
@@ -291,8 +291,8 @@ impl CircuitBreakers {
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`] unless the
     /// rate is from 0 to 1, and neither NaN nor -0, and the period from 1 ms to 366 days.
     pub fn open(&self, target: impl AsRef<str>, error_rate: f64, period: Duration) -> Result<(), Error> {
-        check::rate("the error rate", error_rate)?;
-        check::period("the period", period)?;
+        validate::rate("the error rate", error_rate)?;
+        validate::period("the period", period)?;
         self.report(
             target.as_ref(),
             Breaker { state: CircuitState::Open, error_rate, period, recovered: false },
@@ -309,7 +309,7 @@ impl CircuitBreakers {
     }
 
     fn report(&self, target: &str, breaker: Breaker) -> Result<(), Error> {
-        check::key(target)?;
+        validate::key(target)?;
         self.0.act(|logic, now, changes| {
             let ends = now + if breaker.state == CircuitState::Open { breaker.period } else { HALF_OPEN };
             logic.report(target, breaker, Some(ends), changes);

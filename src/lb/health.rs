@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{duty::HealthLogic, judge::Judge};
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, check};
+use super::{Change, ChangeStream, validate};
 use crate::driver::{Driver, Publishable, Subscribers};
 use crate::{Cluster, Error, NodeId, Subscription, util::clock};
 
@@ -329,19 +329,19 @@ impl HealthRules {
 
     fn check(&self) -> Result<(), Error> {
         match self.rule {
-            HealthRule::AtLeast(least) => check::count("the rule AtLeast", least)?,
-            HealthRule::Fraction(share) => check::share("the rule Fraction", share)?,
+            HealthRule::AtLeast(least) => validate::count("the rule AtLeast", least)?,
+            HealthRule::Fraction(share) => validate::share("the rule Fraction", share)?,
             _ => {}
         }
-        check::share("unhealthy-max", self.unhealthy_max)?;
-        check::count("checkers", self.checkers)?;
+        validate::share("unhealthy-max", self.unhealthy_max)?;
+        validate::count("checkers", self.checkers)?;
         check_times(self.rise, self.fall)
     }
 }
 
 fn check_times(rise: u32, fall: u32) -> Result<(), Error> {
-    check::count("rise", rise as usize)?;
-    check::count("fall", fall as usize)
+    validate::count("rise", rise as usize)?;
+    validate::count("fall", fall as usize)
 }
 
 /// Targets that this node is to check from now on.
@@ -451,9 +451,9 @@ impl HealthTable {
         rise: u32,
         fall: u32,
     ) -> Result<(), Error> {
-        check::key(target.as_ref())?;
-        check::text("the reason", &health.reason)?;
-        check::text("the pool", health.pool.as_deref().unwrap_or_default())?;
+        validate::key(target.as_ref())?;
+        validate::text("the reason", &health.reason)?;
+        validate::text("the pool", health.pool.as_deref().unwrap_or_default())?;
         check_times(rise, fall)?;
         let wanted = if health.status == HealthStatus::Healthy { rise } else { fall };
         self.0.table.act(|logic, _, changes| logic.report(target.as_ref(), health, wanted, changes));

@@ -70,12 +70,12 @@
 //! until the partition ends.
 
 pub(crate) mod backends;
-mod check;
 pub(crate) mod circuit_breaker;
 pub(crate) mod conntrack;
 pub(crate) mod counters;
 pub(crate) mod drain;
-mod failures;
+mod error_streak;
+mod failure_rate;
 pub(crate) mod fleet;
 #[cfg(feature = "metrics")]
 #[cfg_attr(
@@ -98,16 +98,16 @@ pub(crate) mod live_nodes;
 mod network;
 pub(crate) mod observations;
 mod pool;
+pub(crate) mod record_check;
 pub(crate) mod registers;
 #[cfg(all(feature = "control", unix))]
 pub(crate) mod roll_claim;
 mod small_map;
 pub(crate) mod steering;
-mod streak;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
-pub(crate) mod value;
+mod validate;
 
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::drain::are_apart;
@@ -162,7 +162,7 @@ pub use self::{
 };
 
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::limits::rules::typed as typed_limits;
+pub(crate) use self::limits::rules::normalise as typed_limits;
 
 /// The tables are unwind safe, which the compiler cannot derive through their callbacks: every panic of user code is
 /// caught where it is called, and leaves the table consistent.

@@ -4,7 +4,7 @@ use std::{fmt, net::IpAddr, str::FromStr};
 
 use serde::Deserialize;
 
-use crate::lb::check;
+use crate::lb::validate;
 use crate::{Error, util::shown};
 
 /// An IP network such as `10.0.0.0/8` or `fd00::/8`, or a single address.
@@ -64,7 +64,7 @@ impl FromStr for IpNetwork {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let fault = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
-        Self::parse(text).ok_or_else(|| check::refused("the network", shown::quoted(text), fault))
+        Self::parse(text).ok_or_else(|| validate::refused("the network", shown::quoted(text), fault))
     }
 }
 

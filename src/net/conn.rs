@@ -18,8 +18,8 @@ use tokio::{
 use crate::{
     NodeId,
     net::{
-        ChannelLanes, Closed, ConnectionInfo, Shared, budget::Budgets, close, congestion::ShortQueue,
-        path::FrameArrivals, silence::SilenceDetector,
+        ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector, budget::Budgets, close,
+        congestion::ShortQueue, path::FrameArrivals,
     },
     util::{clock, sync::lock},
     wire::{

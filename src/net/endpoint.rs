@@ -18,7 +18,7 @@ use rustls::{
 use crate::{
     Error,
     identity::{self, Identity},
-    net::{congestion::ShortQueueFactory, first::InitialFilter, tls::Tls},
+    net::{congestion::ShortQueueFactory, initial_filter::InitialFilter, tls::Tls},
     util::clock,
     wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
@@ -177,7 +177,7 @@ impl HmacKey for ResetKey {
 mod tests {
     use super::*;
     use crate::{
-        net::silence::SILENCE_MAX,
+        net::ack_timeout::SILENCE_MAX,
         wire::limits::{
             DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_AGE, FRAME, FRAME_LEN_MAX, HANDSHAKE,
             HEADER, HELLO, HELLO_LEN_MAX, OVER_BUDGET, STILL, STREAMS_ALL, UNVALIDATED_MAX,

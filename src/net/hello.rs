@@ -30,7 +30,7 @@ use crate::{
         frame::{self, FrameFault},
         handshake,
         progress::on_path,
-        reach, stream,
+        reachability, stream,
     },
     util::{clock, sync::lock},
     wire::{
@@ -389,7 +389,7 @@ async fn dial_once(
     patience: Duration,
 ) -> Result<NodeId, Closed> {
     let endpoint = shared.endpoint().ok_or_else(|| Closed::lost("the node is stopping"))?;
-    if let Some(obstacle) = reach::wrong_family(shared.local.ip(), address) {
+    if let Some(obstacle) = reachability::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(obstacle.text));
     }
     let patience = if shared.far_dials.is_slow(address, patience) { HANDSHAKE } else { patience };
@@ -421,7 +421,7 @@ async fn answer<R>(
     let looking = async {
         sleep(PROMPT).await;
         match shared.socket {
-            Some(_) => reach::obstacle(shared.local.ip(), address).await,
+            Some(_) => reachability::obstacle(shared.local.ip(), address).await,
             None => std::future::pending().await, // a network in memory
         }
     };
@@ -431,7 +431,7 @@ async fn answer<R>(
         tokio::select! {
             biased;
             dialled = &mut dialling => return dialled.map_err(|_| {
-                obstacle.map_or_else(|| format!("no handshake within {patience:?}"), |obstacle: reach::Obstacle| obstacle.text)
+                obstacle.map_or_else(|| format!("no handshake within {patience:?}"), |obstacle: reachability::Obstacle| obstacle.text)
             }),
             found = &mut looking, if obstacle.is_none() => obstacle = Some(found),
         }

@@ -1,17 +1,19 @@
 //! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes only the hello, and
 //! passes on nothing from a peer before admitting it.
 //!
-//! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `first` (Initial packets), `handshake` and `client_hello`
-//! (slow keys), `hello` (admission), `own_dials`, `far_dials`, `reach` (failed dials).
+//! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `initial_filter` (Initial packets), `handshake` and `client_hello`
+//! (slow keys), `hello` (admission), `own_dials`, `far_dials`, `reachability` (failed dials).
 //!
-//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`, `path`, `port_probe`.
+//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `ack_timeout`, `path`, `port_probe`.
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by `budget`, `congestion` and
 //! `shaper`, and counted in `stats`.
 //!
 //! `enrolment` is an issuer's port and its client, apart from all of these.
 
+mod ack_timeout;
 mod budget;
+mod channel_limits;
 mod client_hello;
 pub(crate) mod close;
 mod congestion;
@@ -22,11 +24,10 @@ mod endpoint;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
 mod far_dials;
-mod first;
 mod frame;
 mod handshake;
 mod hello;
-mod lanes;
+mod initial_filter;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod memory;
 mod own_dials;
@@ -34,11 +35,10 @@ mod path;
 mod pool;
 mod port_probe;
 mod progress;
-pub(crate) mod reach;
+pub(crate) mod reachability;
 mod serve;
 mod sessions;
 mod shaper;
-mod silence;
 mod socket;
 mod stats;
 mod stream;
@@ -83,9 +83,9 @@ use self::{
     tls::Tls,
 };
 pub(crate) use self::{
+    channel_limits::ChannelLanes,
     close::Closed,
     direct::{Reply, Taker},
-    lanes::ChannelLanes,
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 pub(crate) use self::{
@@ -324,7 +324,7 @@ impl Transport {
         });
         shared.spawn(accept(Arc::clone(&shared), endpoint));
         shared.spawn(expire(Arc::clone(&shared)));
-        shared.spawn(silence::watch(Arc::clone(&shared)));
+        shared.spawn(ack_timeout::watch(Arc::clone(&shared)));
         Ok(Self { _last: Arc::new(Last(Arc::clone(&shared))), shared })
     }
 

@@ -12,7 +12,7 @@ use tokio::{net::UdpSocket, time::timeout};
 
 use crate::{
     NodeId,
-    net::{Transport, reach},
+    net::{Transport, reachability},
 };
 
 /// The most probes in flight. Further ones are dropped, which the core takes for silence.
@@ -40,8 +40,8 @@ impl Transport {
 /// Whether a program or the host's refusal answers; `None` for any other error, such as a missing route.
 async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
     // Without the options of quinn's socket, which take a dozen system calls to set.
-    let socket = reach::connect(bound, address).ok()?;
-    socket.send(&reach::question()).ok()?;
+    let socket = reachability::connect(bound, address).ok()?;
+    socket.send(&reachability::question()).ok()?;
     let socket = UdpSocket::from_std(socket).ok()?;
     match socket.recv(&mut [0; 128]).await {
         Ok(_) => Some(true),

@@ -38,8 +38,8 @@ const MAY_USE: [(&str, &[&str]); 22] = [
     ("map", &["driver", "wire::limits"]),
     ("cluster", &["driver", "map", "config", "identity", "statistics", "wire::limits"]),
     ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
-    ("cluster::doctor", &["config", "identity", "net::reach", "driver::identity"]), // what a start would find, without starting
-    ("cluster::state", &["driver", "wire::limits", "lb::value"]),                   // what tables can read
+    ("cluster::doctor", &["config", "identity", "net::reachability", "driver::identity"]), // what a start would find, without starting
+    ("cluster::state", &["driver", "wire::limits", "lb::record_check"]), // what tables can read
     ("lb", &["cluster", "driver", "map", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
     ("control", &["cluster", "driver", "lb", "config"]),   // asks a cluster and its tables, and orders
     ("testing", &["cluster", "config", "identity", "net"]),
@@ -592,7 +592,7 @@ mod each_check_fires {
             ("src/lb/health.rs", "use crate::wire::codec;", "lb must not use wire::codec"),
             ("src/lb/health.rs", "use crate::*;", "crate::* is neither"),
             ("src/lb/health.rs", "use crate::made_up::X;", "crate::made_up is neither"),
-            ("src/cluster/mod.rs", "use crate::lb::value;", "cluster must not use lb::value"),
+            ("src/cluster/mod.rs", "use crate::lb::record_check;", "cluster must not use lb::record_check"),
             ("src/misc.rs", "", "misc is no part on the map"),
             (
                 "src/wire/mod.rs",

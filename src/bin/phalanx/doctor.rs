@@ -10,7 +10,7 @@ use serde_json::json;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::{
-    ca::ask,
+    ca::fetch_certificate,
     report::{Report, shell, utc},
 };
 
@@ -98,7 +98,7 @@ fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<Socket
     if has_agent {
         return Some(address);
     }
-    let shown = ask::certificate(&address.to_string()).ok()?;
+    let shown = fetch_certificate::certificate(&address.to_string()).ok()?;
     // Compares names, since the file may already have a renewed certificate.
     let (_, shown) = X509Certificate::from_der(&shown).ok()?;
     let names = &shown.subject_alternative_name().ok()??.value.general_names;

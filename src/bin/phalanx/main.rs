@@ -2,15 +2,15 @@
 
 #[cfg(feature = "agent")]
 mod agent;
+mod aliases;
 mod ca;
 #[cfg(feature = "agent")]
 mod client;
 mod default_config;
 mod doctor;
-mod habits;
 mod help;
 #[cfg(feature = "agent")]
-mod manual;
+mod man_pages;
 mod options;
 mod report;
 #[cfg(feature = "agent")]
@@ -18,7 +18,7 @@ mod shell;
 #[cfg(test)]
 #[path = "../../../tests/support/skip.rs"]
 mod skip;
-mod unit;
+mod systemd_unit;
 
 use std::{env, process::ExitCode};
 
@@ -77,7 +77,7 @@ fn options() -> Result<(Cli, String), ExitCode> {
 }
 
 fn parse_arguments() -> Result<(Cli, String), clap::Error> {
-    let matches = habits::parse(&env::args_os().collect::<Vec<_>>())?;
+    let matches = aliases::parse(&env::args_os().collect::<Vec<_>>())?;
     let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
     default_config::check(&matches)?;
     Ok((options, command_name(&matches)))
@@ -158,7 +158,7 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Inspect { file } => inspect::inspect(&file),
         CliCommand::Doctor { config } => Ok(doctor::doctor(&config)),
         #[cfg(feature = "agent")]
-        CliCommand::Manual { out } => manual::write(&out),
+        CliCommand::Manual { out } => man_pages::write(&out),
         #[cfg(feature = "agent")]
         CliCommand::Agent(command) => return run_agent_command(command, name, options.socket, options.json),
     };

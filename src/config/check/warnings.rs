@@ -5,7 +5,7 @@ use crate::{
     config::{
         Config, TlsConfig,
         address::{Host, Seed, is_loopback},
-        nearest,
+        suggestions,
     },
     identity::examine::left_out,
     util::shown,
@@ -64,7 +64,7 @@ impl Config {
         let built_in = built_in.each_ref().map(String::as_str);
         let mut warnings = Vec::new();
         for name in &self.sign_types {
-            if let Some(near) = nearest::nearest(name, &built_in)
+            if let Some(near) = suggestions::nearest(name, &built_in)
                 && near != name.as_str()
             {
                 let name = shown::quoted(name);

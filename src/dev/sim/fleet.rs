@@ -1,13 +1,13 @@
 //! Simulates a fleet of balancers with the `lb` tables on real cores, under failing backends, drains, restarts, pauses,
 //! partitions and mass deaths, and compares the tables with the ground truth.
 //!
-//! `tables` and `balancer` are one node, `plans` injects events, `look` gathers facts for the invariants in `check`.
+//! `tables` and `balancer` are one node, `plans` injects events, `ground_truth` gathers facts for the invariants in `check`.
 //! `circuit` opens circuits and follows them, and `steered` has the pools and their floor.
 
 mod balancer;
 mod check;
 mod circuit;
-mod look;
+mod ground_truth;
 mod plans;
 mod steered;
 mod tables;

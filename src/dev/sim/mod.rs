@@ -3,8 +3,8 @@
 //!
 //! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and `trace`.
 //! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect them, `view` serves tests.
-//! - Faults: `faults`, scheduled by `mix`; `byzantine`. Invariants: `check`, `arrivals`.
-//! - Scenarios: `storm`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command.
+//! - Faults: `faults`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`, `arrivals`.
+//! - Scenarios: `fault_scenario`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command.
 
 mod admission;
 mod arrivals;
@@ -14,6 +14,8 @@ mod byzantine;
 mod check;
 mod clock;
 mod fault_kinds;
+mod fault_scenario;
+mod fault_schedule;
 mod faults;
 pub(crate) mod fleet;
 mod host;
@@ -22,14 +24,12 @@ mod keys;
 mod lab;
 mod liar;
 mod link;
-mod mix;
 mod network;
 mod ports;
 mod process;
 mod queue;
 mod roles;
 mod rollout;
-mod storm;
 #[cfg(test)]
 mod tests;
 mod trace;

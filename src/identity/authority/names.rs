@@ -8,7 +8,7 @@ use x509_parser::{asn1_rs::Any, prelude::FromDer as _};
 use super::make::refused;
 use crate::{
     Error, Grants,
-    identity::{file::fault, units::PREFIX, x509},
+    identity::{file::fault, subject_grants::PREFIX, x509},
 };
 
 /// An enrolled node's chain has its grants up to three times, in 90 bytes each, and must stay under 16 KiB.

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::{
     issuer::Issuer,
     token::{TokenInfo, is_of_group},
-    uses::TokenUses,
+    token_uses::TokenUses,
 };
 use crate::{
     Error, Grants, NodeId,
@@ -19,8 +19,8 @@ use crate::{
             make::{BACKDATED, new_key, seconds},
             request::key_of,
         },
-        marks::Enrolled,
         spiffe::SpiffeName,
+        subject_terms::Enrolled,
         trust::{Rejection, RejectionKind, Role, Trust},
         x509::{self, Facts, unix_time},
     },

@@ -11,8 +11,8 @@ use rustls::pki_types::CertificateDer;
 
 use super::{
     decision::Denied,
-    newcomer::{Enrolment, Newcomer, OldCertificate},
-    uses::TokenUses,
+    host_files::{Enrolment, Newcomer, OldCertificate},
+    token_uses::TokenUses,
 };
 use crate::{
     Authority, Grants, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
@@ -20,7 +20,7 @@ use crate::{
         FilePaths, Policy, Role, Signer, Trust,
         authority::make::{DAY, key_pair, new_key, of_leaf, parameters},
         crl::entry_of_node,
-        marks::SubjectMarks,
+        subject_terms::SubjectMarks,
         x509::{self, unix_time},
     },
     util::{clock::wall_now, shown},

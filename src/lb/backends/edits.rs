@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE};
 use crate::driver::Core;
-use crate::lb::{check, drain::TARGET_LEN_MAX};
+use crate::lb::{drain::TARGET_LEN_MAX, validate};
 use crate::{Error, Options, StateType};
 
 /// The most entries that commands and sources list: twice the size at which the agent's cost is measured.
@@ -34,7 +34,7 @@ impl EntryWrite {
 
 impl Backends {
     pub(crate) fn check_name(name: &str) -> Result<(), Error> {
-        check::key_within(name, TARGET_LEN_MAX)
+        validate::key_within(name, TARGET_LEN_MAX)
     }
 
     /// An entry with its bookkeeping; the default if it is not listed.

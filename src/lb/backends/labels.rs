@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, ops::Index, sync::Arc};
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::{Error, lb::check::refused, util::shown};
+use crate::{Error, lb::validate::refused, util::shown};
 
 const LABELS_MAX: usize = 32;
 const NAME_LEN_MAX: usize = 128;

@@ -15,7 +15,7 @@ pub(crate) use self::flow::Claim;
 pub use self::flow::{Flow, FlowKey, FlowProtocol};
 pub(crate) use self::ownership::Flows;
 use self::shards::SHARDS;
-use super::{Change, ChangeStream, check, table::AttachedTable};
+use super::{Change, ChangeStream, table::AttachedTable, validate};
 use crate::driver::{Publishable, Subscribers};
 use crate::{Cluster, Error, NodeId, Subscription, util::clock};
 
@@ -63,8 +63,8 @@ impl Default for ConntrackRules {
 
 impl ConntrackRules {
     fn check(self) -> Result<(), Error> {
-        check::period("the time to live", self.ttl)?;
-        check::count("max-per-source", self.max_per_source)
+        validate::period("the time to live", self.ttl)?;
+        validate::count("max-per-source", self.max_per_source)
     }
 }
 

@@ -12,7 +12,7 @@ use super::live_nodes::{Live, Moment};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, TableLogic};
-use super::{Change, ChangeStream, check};
+use super::{Change, ChangeStream, validate};
 use crate::map::views::Views;
 use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, util::sync::DeferredLogs};
 
@@ -278,7 +278,7 @@ impl Counters {
     /// # Errors
     /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
     pub fn set(&self, name: impl AsRef<str>, value: u64) -> Result<(), Error> {
-        check::key(name.as_ref())?;
+        validate::key(name.as_ref())?;
         self.0.table.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
         Ok(())
     }
@@ -289,8 +289,8 @@ impl Counters {
     /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes; [`Error::InvalidReport`] unless the window
     /// has 1 ms to 366 days.
     pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
-        check::key(name.as_ref())?;
-        check::period("the window", window)?;
+        validate::key(name.as_ref())?;
+        validate::period("the window", window)?;
         if self.0.windows.add(name.as_ref(), by, window, self.0.table.now()) {
             self.0.table.wake();
         }

@@ -1,10 +1,10 @@
 //! Shared drains: orders that outlive the node they were given through, and each node's progress with them.
 //!
-//! `orders` has the logic; `carried` sums up this node's open requests, `program` counts those of the program, and
+//! `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those of the program, and
 //! `evidence` is a balancer's report.
 
-mod carried;
 mod evidence;
+mod open_counts;
 mod orders;
 mod program;
 
@@ -26,12 +26,12 @@ pub(crate) use self::orders::{Drained, Progress};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use self::orders::{key_of, name_of};
 pub(super) use self::{
-    carried::{Locals, PROGRAM},
+    open_counts::{Locals, PROGRAM},
     orders::{EarlierLoad, TARGET_LEN_MAX, parts_of},
     program::Count,
 };
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, check, live_nodes::ABSENCE};
+use super::{Change, ChangeStream, live_nodes::ABSENCE, validate};
 use crate::driver::{Core, Driver};
 use crate::map::views::Views;
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};
@@ -143,11 +143,11 @@ impl Drain {
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        check::text("the proxy's name", &self.proxy_name)?;
-        check::text("who orders it", &self.who)?;
-        check::text("the reason", &self.why)?;
+        validate::text("the proxy's name", &self.proxy_name)?;
+        validate::text("who orders it", &self.who)?;
+        validate::text("the reason", &self.why)?;
         if let Some(deadline) = self.deadline {
-            check::period("the deadline", deadline)?;
+            validate::period("the deadline", deadline)?;
         }
         Ok(())
     }
@@ -301,7 +301,7 @@ impl Drains {
     /// # Errors
     /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; those of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
-        check::period("the absence", rules.absence)?;
+        validate::period("the absence", rules.absence)?;
         let logic = Drained::new(cluster.node_id(), rules.absence).doubting_leavers(rules.doubts_leavers);
         let asked = logic.asked();
         let locals = logic.locals();
@@ -322,7 +322,7 @@ impl Drains {
 
     /// Gives an order in place of those with these keys. The target's other orders stay.
     pub(crate) fn replace(&self, target: &str, drain: Drain, old: &[String]) -> Result<Order, Error> {
-        check::key_within(target, TARGET_LEN_MAX)?;
+        validate::key_within(target, TARGET_LEN_MAX)?;
         drain.check()?;
         let value = Value::encode(&drain)?;
         let options = Options { ttl: drain.time_left(), urgent: true };
@@ -421,7 +421,7 @@ impl Drains {
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes.
     pub fn set_serving(&self, target: impl AsRef<str>, serves: bool) -> Result<(), Error> {
-        check::key_within(target.as_ref(), TARGET_LEN_MAX)?;
+        validate::key_within(target.as_ref(), TARGET_LEN_MAX)?;
         self.0.table.act(|logic, _, changes| logic.set_apart(target.as_ref(), !serves, changes));
         Ok(())
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::carried::{LocalLoad, Locals};
 use super::evidence::are_apart;
+use super::open_counts::{LocalLoad, Locals};
 use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
-use crate::lb::{failures::Failures, streak::Streak};
+use crate::lb::{error_streak::Streak, failure_rate::Failures};
 use crate::map::views::Views;
 use crate::util::sync::lock;
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Fleet;
-use super::everywhere::{FLOOR, MARGINS, SERVERS};
-use super::record::BalancerRecord;
-use super::records::{BalancerRecords, MemberRecord};
+use super::all_records::{BalancerRecords, MemberRecord};
+use super::own_record::BalancerRecord;
+use super::peer_queries::{FLOOR, MARGINS, SERVERS};
 use crate::lb::steering::{BackendCounts, SeatState, Taken, pools_of};
 use crate::lb::{BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
 use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus};

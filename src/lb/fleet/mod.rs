@@ -1,29 +1,31 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
 //! `views` combines the tables, and `readiness` says whether they can be trusted. `gate` and `requests` serve the request
-//! path. `pools` feeds the program's pools, for which `names` resolves host names. `balancer` reports an external balancer's
-//! load, `everywhere` queries it, and `recount` has balancers count for such a query. `local` has the floor, freezing and the
-//! allowed networks, and `memory_file` saves their state. `unused` has the backends that get no requests here. `record` tells
-//! the other nodes of those and of the floors, `records` reads theirs, and `margins` tests an order against all of them.
-//! `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is on the disk, and `succession` keeps
-//! drains true through an upgrade. `reporting` has a program's metrics.
+//! path. `pools` feeds the program's pools, for which `host_names` resolves host names. `balancer` reports an external
+//! balancer's load, `peer_queries` queries it, and `recount` has balancers count for such a query. `local_policy` has the
+//! floor, freezing and the allowed networks, and `memory_file` saves their state. `unused` has the backends that get no
+//! requests here. `own_record` tells the other nodes of those and of the floors, `all_records` reads theirs, and `margins`
+//! tests an order against all of them. `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is
+//! on the disk, and `replaced_process` keeps drains true through an upgrade. `reporting` has a program's metrics.
 
+#[cfg(feature = "control")]
+mod all_records;
 mod balancer;
-mod everywhere;
 mod gate;
-mod local;
+#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+mod host_names;
+mod local_policy;
 #[cfg(feature = "control")]
 mod margins;
 mod memory_file;
-#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
-mod names;
+#[cfg(feature = "control")]
+mod own_record;
+mod peer_queries;
 mod pools;
 mod readiness;
-#[cfg(feature = "control")]
-mod record;
-#[cfg(feature = "control")]
-mod records;
 mod recount;
+#[cfg(unix)]
+mod replaced_process;
 #[cfg(feature = "metrics")]
 mod reporting;
 mod requests;
@@ -31,8 +33,6 @@ mod requests;
 mod saving;
 #[cfg(feature = "control")]
 mod shares;
-#[cfg(unix)]
-mod succession;
 mod unused;
 mod views;
 
@@ -44,17 +44,17 @@ use std::{fmt, path::PathBuf, time::Duration};
     not(feature = "agent"),
     allow(unreachable_pub, reason = "only the agent is outside the crate")
 )]
-pub use self::names::Names;
+pub use self::host_names::Names;
+#[cfg(feature = "control")]
+pub(crate) use self::{
+    all_records::{BalancerRecords, MemberRecord},
+    margins::{FloorAnswers, PoolChange},
+};
 pub use self::{
     balancer::Balancer,
     recount::{LoadQueries, LoadQuery},
     requests::Open,
     views::{BackendState, BackendView},
-};
-#[cfg(feature = "control")]
-pub(crate) use self::{
-    margins::{FloorAnswers, PoolChange},
-    records::{BalancerRecords, MemberRecord},
 };
 use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, views::FleetViews};
 use super::live_nodes::has_tables;
@@ -62,7 +62,7 @@ use super::steering::{Steering, SteeringRules};
 use super::table::AttachedTable;
 use super::{
     Backends, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, DrainView, Drains, FloorRules,
-    HealthRules, HealthTable, IpNetwork, check,
+    HealthRules, HealthTable, IpNetwork, validate,
 };
 use crate::driver::{Threads, Transition};
 use crate::{Cluster, Error, Subscription, util::sync::lock};
@@ -197,7 +197,7 @@ struct Inner {
     names: OnceLock<Names>,
     resolver: Mutex<HostResolver>,
     #[cfg(unix)]
-    succession: Mutex<succession::Succession>,
+    succession: Mutex<replaced_process::Succession>,
     /// The handlers for other nodes' queries, and the writer of the memory file.
     subscriptions: Mutex<Vec<Subscription>>,
 }
@@ -232,9 +232,9 @@ impl Fleet {
     /// # Errors
     /// [`Error::InvalidReport`] if a rule is out of range; [`Error::File`] if the memory file cannot be read; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
-        check::period("the time for which a circuit opens", rules.open_for)?;
+        validate::period("the time for which a circuit opens", rules.open_for)?;
         if let Some(wait) = rules.first_check {
-            check::period("the wait for a first check", wait)?;
+            validate::period("the wait for a first check", wait)?;
         }
         let local = SteeringRules {
             floors: rules.min_ready,

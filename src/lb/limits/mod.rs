@@ -14,7 +14,7 @@ mod charge;
 mod clock;
 mod escrow;
 pub(crate) mod keeper;
-mod limited;
+mod limited_keys;
 mod rate;
 mod registry;
 pub(super) mod rules;
@@ -36,7 +36,7 @@ use self::{charge::shortened, rate::Allowance};
 pub use self::{
     charge::{Charge, LimitUsage},
     escrow::buckets::LimitStats,
-    limited::Limited,
+    limited_keys::Limited,
     rate::{Concurrency, Decision, LimitMode, Rate},
     rules::{LimitRule, LimitRules, client_key},
 };
@@ -316,7 +316,7 @@ impl Limits {
     /// top 32. The list is about a second late. Any member can ask, with or without `Limits`.
     #[must_use]
     pub fn limited(cluster: &Cluster) -> Vec<Limited> {
-        limited::gather(cluster)
+        limited_keys::gather(cluster)
     }
 
     fn state(&self) -> &LimitState {

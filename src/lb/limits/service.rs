@@ -22,7 +22,7 @@ use super::keeper::message::{self, KeeperMessage, TokenReply};
 use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
 use super::registry::{self, SeatRegistry, seat_type};
-use super::{clock::LimitClock, limited};
+use super::{clock::LimitClock, limited_keys};
 use crate::driver::{Driver, DutyReply, KeeperDuties, KeeperDuty, core_clock};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
@@ -177,7 +177,7 @@ impl Worker {
             news: driver.watch_for_table(&seat_type(), 1_024),
             has_news: false,
             next_reading: Moment::ZERO,
-            next_report: limited::INTERVAL,
+            next_report: limited_keys::INTERVAL,
             registry: SeatRegistry::default(),
             seating: Seating::new(clock::entropy()),
             broker: Broker::new(Arc::clone(&state.escrow)),
@@ -235,7 +235,7 @@ impl Worker {
             self.read_seats(driver);
         }
         if self.next_report <= now {
-            self.next_report = now + limited::INTERVAL;
+            self.next_report = now + limited_keys::INTERVAL;
             self.report(driver, now);
         }
         for requests in self.broker.poll(now) {
@@ -279,7 +279,7 @@ impl Worker {
         escrow.sweep(now);
         store.sweep(now);
         self.keeper.sweep(now);
-        limited::publish(driver, [store.limited(now), escrow.limited(now)].concat());
+        limited_keys::publish(driver, [store.limited(now), escrow.limited(now)].concat());
         // No event tells that a path has become indirect, or direct again.
         self.has_news |= self.keeper.misses_a_peer() || self.registry.candidacy(true).is_remote;
     }

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::causes::{io_kinds, is_unreachable};
+use super::error_chain::{io_kinds, is_unreachable};
 use super::roster::PoolRoster;
 use crate::driver::core_clock;
 use crate::lb::{Fleet, Health, HealthStatus, fleet::Names};

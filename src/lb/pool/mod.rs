@@ -3,8 +3,8 @@
 //! `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a request. `checks` runs health
 //! checks. `service` does all of it for tower.
 
-mod causes;
 mod checks;
+mod error_chain;
 #[cfg(feature = "tower")]
 mod kept_clients;
 mod keyed;

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 use super::no_backend::{Headcount, NoBackend};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
-use crate::lb::{Backend, drain::Locals, steering::pools_of, streak::Streak};
+use crate::lb::{Backend, drain::Locals, error_streak::Streak, steering::pools_of};
 use crate::util::sync::{lock, read, write};
 
 /// Rosters without backends and handles are dropped beyond this number. A program may name its pools after its clients' input.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::PoolMargin;
-use crate::lb::check;
+use crate::lb::validate;
 use crate::{Error, util::shown};
 
 /// The least part of a pool that must keep taking requests. As text it is a number or a share: `2`, `50%`.
@@ -60,7 +60,7 @@ impl FromStr for MinReady {
             Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::percent),
             None => text.trim().parse().ok().map(Self::count),
         };
-        parsed.ok_or_else(|| check::refused("min-ready", shown::quoted(text), &format!("use {FORMS}")))
+        parsed.ok_or_else(|| validate::refused("min-ready", shown::quoted(text), &format!("use {FORMS}")))
     }
 }
 

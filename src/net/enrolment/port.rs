@@ -23,7 +23,7 @@ use crate::{
         budget::{Bucket, HandshakeGate},
         conn::peer_chain,
         endpoint::{INCOMING_BYTES, INCOMING_BYTES_ALL},
-        first::InitialFilter,
+        initial_filter::InitialFilter,
         tls::{self, HandshakeSide},
     },
     util::{clock, sync::lock},

@@ -3,7 +3,7 @@
 //!
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
-//! - `review`: whether a hand-off is lost or still on its way. `streams`: the backlog of each relay.
+//! - `loss_detection`: whether a hand-off is lost or still on its way. `streams`: the backlog of each relay.
 //! - `in_transit`: notices that keep repairs from repeating a backlog.
 //! - `retries`: what a hand-off's sender does with the ack, or without it.
 //! - `relays`: splitting the ring and choosing a relay for each range.
@@ -17,10 +17,10 @@ mod forwarded_polls;
 pub(super) mod gossip;
 mod helpers;
 mod in_transit;
+mod loss_detection;
 mod relaying;
 mod relays;
 mod retries;
-mod review;
 mod streams;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -199,7 +199,7 @@ impl Protocol {
             send_handoff(&mut self.spreader, &self.swim, &mut self.cx, number, batch, &to, &span);
         let sent = self.cx.now.time;
         if stream_end.is_some()
-            && self.spreader.streams.backlog(&to) > review::LARGE
+            && self.spreader.streams.backlog(&to) > loss_detection::LARGE
             && self.cx.members.is_far(&to)
         {
             self.spreader.announce_transit(&span, sent); // a push-pull may be about to send it all again

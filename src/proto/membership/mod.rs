@@ -16,7 +16,7 @@ use crate::proto::{Protocol, Time};
 #[derive(Clone, Debug)]
 pub(super) struct Swim {
     pub(super) prober: detection::probe::Prober,
-    pub(super) turns: detection::probe::turns::Turns,
+    pub(super) turns: detection::probe::timing::Turns,
     pub(super) timeouts: timeouts::Timeouts,
     pub(super) checks: detection::last_check::LastChecks,
     pub(super) ports: detection::closed_port::PortChecks,
@@ -42,7 +42,7 @@ impl Swim {
     pub(super) fn new(schedule_key: (u64, u64), now: Time) -> Self {
         Self {
             prober: detection::probe::Prober::default(),
-            turns: detection::probe::turns::Turns::new(schedule_key),
+            turns: detection::probe::timing::Turns::new(schedule_key),
             timeouts: timeouts::Timeouts::default(),
             checks: detection::last_check::LastChecks::default(),
             ports: detection::closed_port::PortChecks::new(),

@@ -2,12 +2,12 @@
 //! (`Wants`), the delta, and the dots that the delta covers (`Covers`).
 //!
 //! - This file: the running exchanges, and when they start.
-//! - `turns`: which peer is asked for its delta, and which exchange yields.
+//! - `scheduling`: which peer is asked for its delta, and which exchange yields.
 //! - `receive`: the receiving half.
 //! - `send`: the sending half, and the end of an exchange.
 //! - `wants`: asking for a delta.
 //! - `plan`: the delta that answers the peer's wants, in slices from `store/delta`.
-//! - `rows`: comparing member tables.
+//! - `member_rows`: comparing member tables.
 //! - `deletions`: deletions whose tombstones are gone.
 //! - `divergence`: equal vectors with unequal records.
 //! - `future_epochs`: epochs that were accepted while the clock was far ahead.
@@ -17,11 +17,11 @@ pub(super) mod bootstrap;
 mod deletions;
 mod divergence;
 mod future_epochs;
+mod member_rows;
 mod plan;
 mod receive;
-mod rows;
+mod scheduling;
 mod send;
-mod turns;
 mod wants;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +29,10 @@ use std::time::Duration;
 
 use self::divergence::{Comparison, Divergence};
 use self::future_epochs::FutureEpochs;
-use self::{deletions::Deletions, plan::Plan, send::SendWindow, turns::Transfer, wants::PeerWants};
+use self::{deletions::Deletions, plan::Plan, scheduling::Transfer, send::SendWindow, wants::PeerWants};
 use crate::NodeId;
 use crate::proto::membership::table::settling::is_settling;
-use crate::proto::records::{old_file::PeerMemory, roles::disputes::RefusedOrders};
+use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerMemory};
 use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::FRAME_LEN;
-use super::rows::{claims_for, forgets_for};
+use super::member_rows::{claims_for, forgets_for};
 use super::wants::{cut_into_frames, entries, lists_all_held, to_dots};
 use crate::proto::records::signing::SIGNED_MAX;
 use crate::proto::store::{BlockSums, Cursor, Holdings, Postponed, undate_tombstones};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Exchange, JOIN_RETRY, PushPull, REFUSED_MAX, restart_stall_timer};
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::records::path::RecordPath;
-use crate::proto::records::{intake, old_file::PeerMemory};
+use crate::proto::records::{intake, stale_state_file::PeerMemory};
 use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
 use crate::wire::{
     Bygone, CloseCode, Covers, ExchangeOpen, Malformed, ReadRecord, RecordBatch, SignedClaim, SpentDates,

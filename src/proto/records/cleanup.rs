@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::old_writes::OldWrites;
+use super::deferred_writes::OldWrites;
 use crate::proto::{Context, Store, Timer, store::PAGE};
 
 /// The pause between two pages. Any pause ends the input, and a longer one would let writes outrun the cleanup.

@@ -8,14 +8,13 @@
 //! - `precheck`: the signatures that the host verifies in advance.
 //! - `renewal`: new signatures after a writer's certificate has changed.
 //! - `roles`: which signers may give orders.
-//! - `old_writes`: stored records that may have been deleted, and removals before the initial sync.
-//! - `old_file`: state files that are older than the cluster's memory. `expiry_guesses`: times to live after a restart.
+//! - `deferred_writes`: stored records that may have been deleted, and removals before the initial sync.
+//! - `stale_state_file`: state files that are older than the cluster's memory. `expiry_guesses`: times to live after a restart.
 
 pub(super) mod cleanup;
+pub(super) mod deferred_writes;
 pub(super) mod expiry_guesses;
 pub(super) mod intake;
-pub(super) mod old_file;
-pub(super) mod old_writes;
 pub(super) mod path;
 pub(super) mod precheck;
 pub(super) mod registers;
@@ -25,13 +24,14 @@ pub(super) mod roles;
 pub(super) mod signatures;
 pub(super) mod signing;
 mod slow_key;
+pub(super) mod stale_state_file;
 mod writer_chains;
 mod writes;
 
 /// The state that an earlier run or the program has stored, as far as peers have yet to judge it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Restored {
-    pub(super) writes: old_writes::OldWrites,
-    pub(super) file: old_file::OldFile,
+    pub(super) writes: deferred_writes::OldWrites,
+    pub(super) file: stale_state_file::OldFile,
     pub(super) guesses: expiry_guesses::ExpiryGuesses,
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 
-use super::own::{ROOM, in_place, to_wire};
+use super::local_writes::{ROOM, in_place, to_wire};
 use super::ranges::{self, Ranges};
 use super::table::{BlockSums, RecordRef};
 use super::{PAGE, RECORD_OVERHEAD, RecordTable, Store, Vector};

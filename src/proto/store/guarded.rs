@@ -4,7 +4,9 @@
 use bytes::{Bytes, BytesMut};
 
 use super::table::{Incoming, RecordRef, signer_of};
-use super::{Effect, Fate, RecordHead, RecordTable, Store, Vector, lamport, merge::is_valid, own::to_wire};
+use super::{
+    Effect, Fate, RecordHead, RecordTable, Store, Vector, lamport, local_writes::to_wire, merge::is_valid,
+};
 use crate::proto::{Now, role_rules::RoleRules};
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};

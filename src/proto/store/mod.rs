@@ -3,7 +3,7 @@
 //! Each write has a *dot*: source, epoch and sequence number. A type's version vector is the set of known dots.
 //!
 //! - This file: reading. `merge`: the records of peers.
-//! - `own`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`: which are refused.
+//! - `local_writes`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`: which are refused.
 //! - `delta`: the records that a peer lacks. `tombstones`: expiry and garbage collection.
 //! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of them.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
@@ -11,7 +11,6 @@
 //! - `delivery`: records on their way to a provider.
 
 mod adoption;
-mod calendar;
 mod delivery;
 mod delta;
 mod dots;
@@ -19,13 +18,14 @@ mod guarded;
 mod index;
 pub(crate) mod lamport;
 pub(crate) mod listeners;
+mod local_writes;
 mod merge;
 mod outbox;
-mod own;
 mod proofs;
 pub(super) mod ranges;
 mod retired;
 mod retirement;
+mod retirement_clock;
 mod slots;
 mod table;
 #[cfg(test)]
@@ -45,8 +45,8 @@ pub(crate) use self::{
     delivery::{Delivery, ProviderBatch},
     delta::{Cursor, Holdings, Postponed},
     guarded::Precedence,
+    local_writes::undate_tombstones,
     outbox::SendLane,
-    own::undate_tombstones,
     proofs::{Alike, SourceCursor},
     retirement::Attendance,
     table::{BlockSums, Vector, signer_of},
@@ -145,7 +145,7 @@ pub(crate) struct Store {
     highest_own: u64,
     /// By type, the wall times at which an entry was in use that has been retired.
     retired: BTreeMap<StateType, Ranges>,
-    calendar: calendar::Calendar,
+    calendar: retirement_clock::Calendar,
     tables: BTreeMap<StateType, RecordTable>,
     /// The last sequence number of this epoch, by type.
     seqs: BTreeMap<StateType, u64>,
@@ -164,7 +164,7 @@ impl Store {
             highest: 0,
             highest_own: 0,
             retired: BTreeMap::new(),
-            calendar: calendar::Calendar::default(),
+            calendar: retirement_clock::Calendar::default(),
             tables: BTreeMap::new(),
             seqs: BTreeMap::new(),
             outbox: Outbox::default(),

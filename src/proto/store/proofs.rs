@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
 
-use super::own::to_wire;
+use super::local_writes::to_wire;
 use super::table::{RecordRef, RecordTable, signer_of};
 use super::{PAGE, Store, ranges::Ranges, slots::Fate};
 use crate::proto::Now;

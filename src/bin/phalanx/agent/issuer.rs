@@ -8,7 +8,7 @@ use std::{
 use phalanx::{Config, Issuer};
 use serde::Deserialize;
 
-use super::input::{GivenDuration, path_below};
+use super::setting_values::{GivenDuration, path_below};
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]

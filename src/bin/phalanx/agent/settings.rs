@@ -17,11 +17,12 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use crate::{
     agent::{
-        balancers, checks, group,
-        input::{self, address, is_pem, resolve_paths},
+        balancers, checks,
         issuer::IssuerSettings,
         limits::{Dialect, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
+        setting_values::{self, address, is_pem, resolve_paths},
+        socket_group,
         sources::{self, SourceSettings},
         stick_tables::StickTableSettings,
         web,
@@ -97,11 +98,11 @@ pub(super) struct AgentSettings {
 }
 
 fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    input::text(deserializer).map(Some)
+    setting_values::text(deserializer).map(Some)
 }
 
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    limits_wait(&input::text(deserializer)?).map(Some).map_err(D::Error::custom)
+    limits_wait(&setting_values::text(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
 /// The tables that a configuration file can have.
@@ -125,11 +126,11 @@ struct File {
     agent: AgentSettings,
     #[serde(default)]
     check: Vec<checks::CheckSettings>,
-    #[serde(default, deserialize_with = "super::input::one_or_more")]
+    #[serde(default, deserialize_with = "super::setting_values::one_or_more")]
     haproxy: Vec<balancers::HaProxy>,
-    #[serde(default, deserialize_with = "super::input::one_or_more")]
+    #[serde(default, deserialize_with = "super::setting_values::one_or_more")]
     envoy: Vec<balancers::Envoy>,
-    #[serde(default, deserialize_with = "super::input::one_or_more")]
+    #[serde(default, deserialize_with = "super::setting_values::one_or_more")]
     template: Vec<balancers::Template>,
     #[serde(rename = "haproxy-peer")]
     haproxy_peer: Option<StickTableSettings>,
@@ -138,7 +139,7 @@ struct File {
     #[serde(default)]
     health: HealthSettings,
     issuer: Option<IssuerSettings>,
-    #[serde(default, deserialize_with = "super::input::one_or_more")]
+    #[serde(default, deserialize_with = "super::setting_values::one_or_more")]
     source: Vec<SourceSettings>,
 }
 
@@ -257,7 +258,7 @@ impl AgentSettings {
 
     /// The id of the group that may read from the socket.
     pub(super) fn socket_readers(&self) -> Result<Option<u32>, String> {
-        self.socket_readers.as_deref().map(group::id_of).transpose()
+        self.socket_readers.as_deref().map(socket_group::id_of).transpose()
     }
 
     /// Parses the log filter.
@@ -339,7 +340,7 @@ impl AgentSettings {
         let mut warnings: Vec<_> =
             self.checks.iter().flat_map(|check| check.warnings.iter().cloned()).collect();
         if let Ok(Some(readers)) = self.socket_readers() {
-            warnings.extend(group::closed_directory(&self.socket(), readers));
+            warnings.extend(socket_group::closed_directory(&self.socket(), readers));
         }
         warnings
     }

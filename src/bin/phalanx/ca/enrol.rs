@@ -14,7 +14,7 @@ use phalanx::{
 use crate::{
     default_config::SYSTEM_CONFIG,
     report::{Failure, Report, shell, utc},
-    unit,
+    systemd_unit,
 };
 
 pub(crate) const VARIABLE: &str = "PHALANX_TOKEN";
@@ -69,8 +69,8 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
 /// The command that starts the agent of a configuration, on the system below `root`.
 fn start_command(config: &Path, root: &Path) -> String {
     let is_of_service = std::path::absolute(config).is_ok_and(|config| config == Path::new(SYSTEM_CONFIG));
-    if is_of_service && unit::is_installed(root) {
-        return unit::START.into();
+    if is_of_service && systemd_unit::is_installed(root) {
+        return systemd_unit::START.into();
     }
     format!("phalanx agent --config {}", shell(config))
 }
@@ -123,9 +123,9 @@ mod tests {
 
     #[test]
     fn the_installed_service_is_advised_for_its_own_configuration_only() {
-        let root = unit::root_with_unit();
+        let root = systemd_unit::root_with_unit();
         let config = Path::new(SYSTEM_CONFIG);
-        assert_eq!(start_command(config, root.path()), unit::START);
+        assert_eq!(start_command(config, root.path()), systemd_unit::START);
         assert!(start_command(config, &root.path().join("bare")).starts_with("phalanx agent"));
         assert!(start_command(Path::new("lb-4/agent.toml"), root.path()).starts_with("phalanx agent"));
     }

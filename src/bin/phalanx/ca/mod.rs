@@ -1,8 +1,8 @@
 //! The commands that manage a certificate authority and the certificates of nodes.
 
-pub(crate) mod ask;
 pub(crate) mod authority;
 pub(crate) mod enrol;
+pub(crate) mod fetch_certificate;
 mod grants;
 pub(crate) mod inspect;
 pub(crate) mod issuer;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::authority;
 use crate::{
-    ca::{ask, token},
+    ca::{fetch_certificate, token},
     options::Seen,
     report::{Failure, Report, dir_option, shell, utc},
 };
@@ -89,7 +89,7 @@ fn shown(seen: &Seen) -> Result<Shown, Failure> {
         shown.add_path(path)?;
     }
     for address in &seen.ask {
-        let der = ask::certificate(address).map_err(Failure::new)?;
+        let der = fetch_certificate::certificate(address).map_err(Failure::new)?;
         shown.add_der(&der)?;
     }
     Ok(shown)

@@ -24,7 +24,7 @@ use crate::{
         socket_owner,
     },
     report::Failure,
-    unit,
+    systemd_unit,
 };
 
 /// An agent that does not answer a trivial first request in this time is stopped or hung.
@@ -107,7 +107,7 @@ impl Agent {
                 "{shown}: another user's program listens there, at a path that is not reserved for that user"
             ));
         }
-        let start = if is_service_stopped { unit::START } else { "phalanx agent --config FILE" };
+        let start = if is_service_stopped { systemd_unit::START } else { "phalanx agent --config FILE" };
         let fault = format!(
             "no agent answers ({}); start one with {start}, or name its socket with --socket",
             faults.join("; ")
@@ -231,7 +231,7 @@ fn failed(error: &impl std::fmt::Display) -> Failure {
 /// Whether a failed connection means that the service of the system below `root` is installed and does not run.
 fn shows_stopped_service(place: &Path, error: io::ErrorKind, root: &Path) -> bool {
     let is_unserved = matches!(error, io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused);
-    place == Path::new(SERVICE_SOCKET) && is_unserved && unit::is_installed(root)
+    place == Path::new(SERVICE_SOCKET) && is_unserved && systemd_unit::is_installed(root)
 }
 
 fn why_unconnected(place: &Path, error: &io::Error) -> String {
@@ -266,7 +266,7 @@ mod tests {
     fn systemctl_is_advised_only_for_the_unserved_socket_of_an_installed_unit() {
         let shipped = include_str!("../../../../contrib/phalanx-agent.service");
         assert!(shipped.contains(&format!("PHALANX_SOCKET={SERVICE_SOCKET}\n")));
-        let root = unit::root_with_unit();
+        let root = systemd_unit::root_with_unit();
         let socket = Path::new(SERVICE_SOCKET);
         assert!(shows_stopped_service(socket, NotFound, root.path()));
         assert!(shows_stopped_service(socket, ConnectionRefused, root.path()));

@@ -1,24 +1,24 @@
 //! The commands that talk to a running agent.
 
 mod apply;
-mod ask;
 mod backends;
 mod balancers;
 mod confirm;
 mod connection;
-mod happening;
+mod event_line;
 mod limits;
 pub(crate) mod list_file;
+mod one_shot;
 pub(crate) mod options;
 mod orders;
 mod records;
-mod returning;
 mod roles;
 mod roll;
 mod screen;
 mod show;
 mod socket_owner;
 mod top;
+mod undrain_wait;
 mod watch;
 
 use std::{
@@ -73,11 +73,11 @@ async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Re
     };
     match (ask, again) {
         (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
-        (Ask::Watch { .. }, _) => watch::watch(ask::request(ask, json)?, socket, json).await?,
+        (Ask::Watch { .. }, _) => watch::watch(one_shot::request(ask, json)?, socket, json).await?,
         (Ask::Apply(options), _) => return Ok(apply::apply(options, socket).await?.print(name, json)),
         (Ask::Roll(options), _) => return Ok(roll::roll(options, socket, json).await?.print(name, json)),
         (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
-        (_, None) => return Ok(ask::once(ask, socket, json).await?.print(name, json)),
+        (_, None) => return Ok(one_shot::once(ask, socket, json).await?.print(name, json)),
     }
     Ok(ExitCode::SUCCESS)
 }

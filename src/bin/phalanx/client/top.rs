@@ -16,7 +16,7 @@ use crate::{
     client::{
         backends, balancers,
         connection::{Agent, AnswerLine, GREETING_WITHIN, typed, typed_items},
-        happening::happening,
+        event_line::happening,
         protocol::{
             BackendList, BackendRow, BalancerList, BalancerRow, EventList, InfoAnswer, LatencyList,
             LatencyRow, MemberList, MemberPart, NodeDescription, RecordRow, Request, Summary, TypeList,

@@ -11,9 +11,9 @@ use serde::Deserialize as _;
 
 use crate::{
     client::{
-        ask::{report, request},
         connection::{Agent, AnswerLine, GREETING_WITHIN},
-        happening::happening,
+        event_line::happening,
+        one_shot::{report, request},
         options::Ask,
         protocol::{Request, StatsAnswer},
         screen::Screen,

@@ -1,16 +1,16 @@
 //! Handlers for the requests of `phalanx roll`. The client runs the commands and takes the steps in order.
 //!
-//! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns, `room` knows the floors,
+//! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns, `floor_check` knows the floors,
 //! and `claim` keeps other rolls out. `claimed` takes the steps.
 
 mod claim;
 mod claimed;
 mod closing;
 mod endpoints;
+mod floor_check;
 #[allow(missing_docs, reason = "docs/control-socket.md describes the requests")]
 pub(in crate::control) mod messages;
 mod plan;
-mod room;
 mod survey;
 
 use std::collections::BTreeSet;
@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use self::{
     claim::WrittenClaim,
     endpoints::RollScope,
+    floor_check::RoomOutlook,
     messages::{RollAnswer, RollStep, RollTerms, RollVerdict},
-    room::RoomOutlook,
     survey::{FoundTurn, Survey},
 };
 pub(in crate::control) use self::{
@@ -111,7 +111,7 @@ async fn planned(
     let turns = found?;
     plan::check(service, &survey, &turns, terms).await?;
     let mut warnings = plan::warnings(&survey, &turns);
-    match room::outlook(service, &turns, terms).await? {
+    match floor_check::outlook(service, &turns, terms).await? {
         RoomOutlook::Enough => {}
         RoomOutlook::Lacking(why) => warnings.push(format!("the roll cannot finish as things stand: {why}")),
         RoomOutlook::TooSmall(why) => return Ok((RollAnswer::stopped(why), BTreeSet::new())),

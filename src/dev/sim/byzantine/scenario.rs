@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId,
-    dev::sim::{World, fault_kinds::Lie, micros, storm},
+    dev::sim::{World, fault_kinds::Lie, fault_scenario, micros},
     proto::{ProtoCounters, Signed},
 };
 
@@ -66,7 +66,7 @@ pub(crate) fn run_with_liar(world: &mut World, span: Duration, terms: &LiarOptio
 
 /// Writes for `span`. Returns the number of writes and the longest propagation time, in microseconds.
 fn write_meanwhile(world: &mut World, span: Duration) -> (u64, u64) {
-    let pace = storm::draw_pace(world);
+    let pace = fault_scenario::draw_pace(world);
     let has_churn = world.rng.bool();
     let end = world.now + micros(span);
     let mut next_change = world.now;
@@ -76,7 +76,7 @@ fn write_meanwhile(world: &mut World, span: Duration) -> (u64, u64) {
             world.churn();
             next_change = world.now + world.rng.u64(..2 * micros(CHANGE_EVERY));
         }
-        storm::write_something(world);
+        fault_scenario::write_something(world);
         writes += 1;
         let wait = world.rng.u64(1..2 * pace);
         world.run(Duration::from_millis(wait));

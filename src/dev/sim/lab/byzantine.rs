@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    Args, Command, Failure, crew,
+    Args, Command, Failure, parallel,
     table::{Table, percentile, sorted},
 };
 use crate::{
@@ -77,10 +77,11 @@ fn run(args: &Args) -> Result<(), Failure> {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
     let begun = clock::monotonic();
-    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| run_seed(*seed, span, &terms, trace));
+    let runs =
+        parallel::work("seeds", args.get("threads")?, &seeds, |seed| run_seed(*seed, span, &terms, trace));
     println!("{}", summary(&runs, begun.elapsed()));
     let command = format!("byzantine {}", args.quote(&["nodes", "span", "lies", "signed"]));
-    crew::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
+    parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
 fn terms(args: &Args) -> Result<LiarOptions, Failure> {
@@ -99,7 +100,7 @@ fn terms(args: &Args) -> Result<LiarOptions, Failure> {
 
 fn run_seed(seed: u64, span: Duration, terms: &LiarOptions, trace: bool) -> Run {
     let begun = clock::monotonic();
-    let (world, outcome) = crew::run_checked(seed, trace, |world| run_with_liar(world, span, terms));
+    let (world, outcome) = parallel::run_checked(seed, trace, |world| run_with_liar(world, span, terms));
     let outcome = outcome.map_err(|why| format!("{why}\n{}\n", world.last_lines()));
     Run {
         outcome,

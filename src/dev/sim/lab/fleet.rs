@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Args, Command, Failure, crew, table::Table};
+use super::{Args, Command, Failure, parallel, table::Table};
 use crate::{
     dev::sim::{
         World,
@@ -37,7 +37,7 @@ fn run(args: &Args) -> Result<(), Failure> {
         std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
     }
     let begun = clock::monotonic();
-    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         (*seed, live_through(*seed, span, gap, (has_floor, trace)))
     });
     let total = |of: fn(&FleetStats) -> u64| {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Args, Command, Failure, crew, table::Table};
+use super::{Args, Command, Failure, parallel, table::Table};
 use crate::dev::sim::{World, keys::keep_keys};
 
 pub(super) const COMMAND: Command = Command {
@@ -26,8 +26,9 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
     }
-    let runs =
-        crew::work("seeds", args.get("threads")?, &seeds, |seed| (*seed, live_through(*seed, span, trace)));
+    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+        (*seed, live_through(*seed, span, trace))
+    });
     let total = |at: usize| runs.iter().filter_map(|(_, run)| Some(run.as_ref().ok()?[at])).sum::<u64>();
     let failed: Vec<_> = runs.iter().filter_map(|(seed, run)| Some((seed, run.as_ref().err()?))).collect();
     let mut table = Table::new(&["of all clusters", ""]);

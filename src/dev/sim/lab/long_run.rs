@@ -6,11 +6,11 @@ use std::{
 };
 
 use super::{
-    Args, Command, Failure, crew,
+    Args, Command, Failure, parallel,
     table::{Table, percentile, sorted},
 };
 use crate::{
-    dev::sim::{fault_kinds::Trouble, storm},
+    dev::sim::{fault_kinds::Trouble, fault_scenario},
     util::clock,
 };
 
@@ -35,7 +35,7 @@ const SPAN_MIN: Duration = Duration::from_secs(1);
 
 /// The result and cost of one seed.
 struct Run {
-    outcome: Result<storm::StormOutcome, String>,
+    outcome: Result<fault_scenario::StormOutcome, String>,
     taken: Duration,
     lived: Duration,
     steps: u64,
@@ -60,13 +60,13 @@ fn run(args: &Args) -> Result<(), Failure> {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
     let begun = clock::monotonic();
-    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(*seed, (nodes, kept), span, kinds.as_ref(), trace)
     });
     let taken = begun.elapsed();
     println!("{}", summary(&runs, taken));
     let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
-    crew::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
+    parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
 fn run_seed(
@@ -77,9 +77,9 @@ fn run_seed(
     trace: bool,
 ) -> Run {
     let begun = clock::monotonic();
-    let (world, outcome) = crew::run_checked(seed, trace, |world| {
+    let (world, outcome) = parallel::run_checked(seed, trace, |world| {
         world.settings.kept_connections = kept;
-        storm::storm(world, nodes, span, kinds)
+        fault_scenario::storm(world, nodes, span, kinds)
     });
     let counters: Vec<_> = world.procs.iter().map(|process| process.core.counters()).collect();
     let lived = Duration::from_micros(world.now);

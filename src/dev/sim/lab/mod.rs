@@ -1,14 +1,14 @@
 //! The `simulate` command: long checked runs over many sim seeds.
 //!
-//! Each subcommand has a file. `args`, `crew` and `table` are shared.
+//! Each subcommand has a file. `args`, `parallel` and `table` are shared.
 
 mod args;
 mod byzantine;
-mod crew;
 mod epochs;
 mod fleet;
 mod keys;
 mod long_run;
+mod parallel;
 mod restarts;
 mod roles;
 mod table;

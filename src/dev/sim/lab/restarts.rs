@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    Args, Command, Failure, crew,
+    Args, Command, Failure, parallel,
     table::{Table, percentile, sorted},
 };
 use crate::dev::sim::rollout::{self, Choice, RolloutOutcome};
@@ -31,13 +31,14 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
-    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         let size = sizes[usize::try_from(*seed).unwrap_or(0) % sizes.len()];
-        let (world, outcome) = crew::run_checked(*seed, trace, |world| rollout::roll_out(world, size, span));
+        let (world, outcome) =
+            parallel::run_checked(*seed, trace, |world| rollout::roll_out(world, size, span));
         outcome.map(|outcome| (Duration::from_micros(world.now), outcome))
     });
     println!("{}", summary(&runs).markdown());
-    crew::report_failures(&format!("restarts {}", args.quote(&["nodes", "span"])), &seeds, runs.iter())
+    parallel::report_failures(&format!("restarts {}", args.quote(&["nodes", "span"])), &seeds, runs.iter())
 }
 
 fn summary(runs: &[Result<(Duration, RolloutOutcome), String>]) -> Table {

@@ -1,6 +1,6 @@
 //! `simulate roles`: runs the scenario of orders, revoked operators and a liar over many seeds.
 
-use super::{Args, Command, Failure, crew, table::Table};
+use super::{Args, Command, Failure, parallel, table::Table};
 use crate::dev::sim::{FaultKind, roles::give_orders};
 
 pub(super) const COMMAND: Command = Command {
@@ -21,8 +21,8 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
-    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
-        let (world, outcome) = crew::run_checked(*seed, trace, |world| {
+    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+        let (world, outcome) = parallel::run_checked(*seed, trace, |world| {
             if !trace {
                 world.trace.turn_off();
             }
@@ -57,5 +57,5 @@ fn run(args: &Args) -> Result<(), Failure> {
         row(what, good.iter().map(|run| run.2[at].1).sum::<u64>().to_string());
     }
     println!("{}", table.markdown());
-    crew::report_failures(&format!("roles {}", args.quote(&["span"])), &seeds, runs.iter())
+    parallel::report_failures(&format!("roles {}", args.quote(&["span"])), &seeds, runs.iter())
 }

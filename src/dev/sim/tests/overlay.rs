@@ -3,7 +3,7 @@
 use super::{ms, secs, settled};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, Zones, link::PortFault, seeds, storm::storm},
+    dev::sim::{World, Zones, fault_scenario::storm, link::PortFault, seeds},
 };
 
 const NODES: usize = 24;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::dev::sim::{World, seeds, storm::storm};
+use crate::dev::sim::{World, fault_scenario::storm, seeds};
 
 #[test]
 fn five_nodes_join_through_one_seed() {

@@ -3,7 +3,7 @@
 use super::secs;
 use crate::dev::{
     cases,
-    sim::{seeds, storm::storm, years},
+    sim::{fault_scenario::storm, seeds, years},
 };
 
 #[test]

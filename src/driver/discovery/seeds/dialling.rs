@@ -14,7 +14,7 @@ use super::{Found, SeedOrigin, SeedOutcome, canonical};
 use crate::{
     Error, NodeId, NodeStatus,
     driver::{discovery::routes::is_local, running::Running},
-    net::reach,
+    net::reachability,
     proto::Protocol,
     types::error::OneLine,
     util::clock,
@@ -205,7 +205,7 @@ fn usable(run: &Running, found: Found) -> Vec<SocketAddr> {
 }
 
 fn has_way(run: &Running, address: SocketAddr) -> bool {
-    reach::wrong_family(run.bound.ip(), address).is_none()
+    reachability::wrong_family(run.bound.ip(), address).is_none()
 }
 
 /// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours watch that one.

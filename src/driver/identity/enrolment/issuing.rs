@@ -19,7 +19,7 @@ use crate::{
         enrolment::{
             decision::{Denied, Granted},
             issuer_check::lists_by,
-            uses::TokenUses,
+            token_uses::TokenUses,
         },
     },
     net::enrolment::port::IssuerPort,

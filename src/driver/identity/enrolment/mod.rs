@@ -34,8 +34,8 @@ use crate::{
         enrolment::{
             contacts::Contacts,
             decision::REVOKED,
+            host_files::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
             issuer::TAG,
-            newcomer::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
         },
     },
     net::{

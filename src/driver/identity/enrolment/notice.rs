@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     IssuerInfo, NodeId, NodeStatus, Options, Value,
     driver::{Driver, running::Running},
-    identity::{Trust, spiffe::zone_fault, term::issuer_cure},
+    identity::{Trust, spiffe::zone_fault, validity::issuer_cure},
     proto::time::wall_ms,
     types::built_in::BuiltIn,
     util::{clock, sync::lock},

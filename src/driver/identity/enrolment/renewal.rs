@@ -22,7 +22,7 @@ use crate::{
     identity::{
         enrolment::{
             contacts::Contacts,
-            newcomer::{Newcomer, OldCertificate},
+            host_files::{Newcomer, OldCertificate},
             renewal::issuers_end,
         },
         file::fault,

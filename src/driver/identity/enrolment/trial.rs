@@ -10,8 +10,8 @@ use crate::{
     identity::enrolment::{
         contacts::Contacts,
         decision::FAULTY_REQUEST,
+        host_files::{NEW_TOKEN, Newcomer},
         issuer_check::Applicant,
-        newcomer::{NEW_TOKEN, Newcomer},
     },
     net::enrolment::client::{Miss, Round, ask_all},
     wire::enrolment::EnrolRequest,

@@ -1,11 +1,11 @@
 //! The shared rules that say which rate applies to which keys, and their index.
 
 mod address;
+#[cfg(any(test, all(feature = "control", unix)))]
+pub(crate) mod normalise;
 mod pattern;
 #[cfg(test)]
 mod tests;
-#[cfg(any(test, all(feature = "control", unix)))]
-pub(crate) mod typed;
 
 use std::sync::{Arc, RwLock};
 use std::{cmp::Reverse, collections::BTreeMap, fmt};

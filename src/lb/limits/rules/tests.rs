@@ -148,7 +148,7 @@ fn a_typed_pattern_is_normalised() {
         ("e/remote_address=10.0.*.1", "e/remote_address=10.0.*.1"),
         ("e/remote_address=2001:db8:0:*::/64", "e/remote_address=2001:db8:0:*::/64"),
     ] {
-        assert_eq!([typed, stored].map(|text| typed::pattern(text).unwrap()), [stored; 2]);
+        assert_eq!([typed, stored].map(|text| normalise::pattern(text).unwrap()), [stored; 2]);
     }
 }
 
@@ -167,16 +167,16 @@ fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_mat
         "*.cafe.de",
     ];
     for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""].iter().chain(&wildcards) {
-        assert!(typed::pattern(&format!("e/remote_address={address}")).is_err(), "{address}");
+        assert!(normalise::pattern(&format!("e/remote_address={address}")).is_err(), "{address}");
     }
     for keys in ["192.0.2.0/24", "remote_address=*", "e/=a", "e/user =a"] {
-        assert!(typed::pattern(keys).is_err(), "{keys}");
+        assert!(normalise::pattern(keys).is_err(), "{keys}");
     }
     for keys in ["edge", "edge/user", "user=*", "/edge/user=*", "edge/user/*"] {
-        assert!(typed::warning(keys).is_some(), "{keys}");
+        assert!(normalise::warning(keys).is_some(), "{keys}");
     }
     for keys in ["*", "edge/*", "edge/user=ann", "*/user=*", "*=ann"] {
-        assert_eq!(typed::warning(keys), None);
+        assert_eq!(normalise::warning(keys), None);
     }
 }
 

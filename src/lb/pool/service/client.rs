@@ -18,7 +18,10 @@ use super::attempts::{Attempts, host_of};
 use super::call::BackendCall;
 use super::request_body::{RequestBody, Upload};
 use super::{BoxError, answer::Unanswered, body::PoolBody, failure::AttemptFailure};
-use crate::lb::pool::{Pool, Upstream, causes::causes, causes::io_kinds};
+use crate::lb::pool::{
+    Pool, Upstream,
+    error_chain::{causes, io_kinds},
+};
 use crate::types::members::owner_hash;
 
 /// The most requests that have a client of their own at a time. A lost connection of HTTP/2 may have had thousands.

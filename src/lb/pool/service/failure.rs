@@ -5,7 +5,7 @@ use std::{error::Error, io};
 use hyper_util::client::legacy;
 
 use super::http2::NotConnected;
-use crate::lb::pool::causes::{causes, io_kinds, is_unreachable};
+use crate::lb::pool::error_chain::{causes, io_kinds, is_unreachable};
 
 /// The meaning of a client's error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

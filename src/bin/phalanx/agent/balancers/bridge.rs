@@ -15,13 +15,13 @@ use phalanx::lb::{
 use tokio::time::Instant;
 
 use super::{
-    continuity::Continuity,
+    address_ledger::AddressLedger,
     desired::DesiredState,
+    empty_state_guard::Continuity,
     inbox::{ChangeInbox, times},
-    ledger::AddressLedger,
-    node::LocalNode,
     report::{BalancerReport, mark_partly_used, note},
     scopes::{InPool, Scopes},
+    shared_handles::LocalNode,
     target::{DesiredBackend, DesiredBackends},
     witness::{Census, DrainFacts, Gate, Testimony, Witness, decide, untold},
 };

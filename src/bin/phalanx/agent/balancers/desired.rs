@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     inbox::{StaleBackends, times},
-    node::LocalNode,
+    shared_handles::LocalNode,
     target::{DesiredBackend, DesiredBackends, order_id},
 };
 use crate::agent::clock;

@@ -1,20 +1,20 @@
 //! Applies the fleet's state to the balancers on this host, and reports their health checks and open connections.
 
+mod address_ledger;
 mod bridge;
-mod continuity;
 mod desired;
+mod empty_state_guard;
 mod envoy;
 mod file;
-mod findings;
 mod haproxy;
+mod health_reports;
 mod http;
 mod inbox;
-mod ledger;
 mod mounts;
-mod node;
 mod process;
 mod report;
 mod scopes;
+mod shared_handles;
 mod sockets;
 mod target;
 mod template;
@@ -32,12 +32,12 @@ use phalanx::for_command::files::beside;
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use tokio::{sync::watch, task::JoinSet};
 
-use self::{bridge::Bridge, findings::Findings, node::LocalNode, thread::DriverThread};
+use self::{bridge::Bridge, health_reports::Findings, shared_handles::LocalNode, thread::DriverThread};
 pub(super) use self::{
     envoy::EnvoySettings as Envoy, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
 };
-use crate::agent::{Names, checks::CheckSettings, input::path_below, sync::lock};
+use crate::agent::{Names, checks::CheckSettings, setting_values::path_below, sync::lock};
 
 /// The `[haproxy]`, `[envoy]` and `[[template]]` tables of the agent's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

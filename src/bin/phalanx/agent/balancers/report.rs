@@ -8,7 +8,7 @@ use phalanx::lb::{
 };
 
 use super::{
-    findings::Finding,
+    health_reports::Finding,
     target::DesiredBackend,
     witness::{DrainFacts, Gate},
 };

@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use super::{ledger::UpstreamConnection, process::HostProcess};
+use super::{address_ledger::UpstreamConnection, process::HostProcess};
 
 /// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has reached the end of a table.
 const FULL_READ_MIN: usize = 3_500;

@@ -3,7 +3,7 @@
 //! A backend is drained once three facts hold. The drivers only gather them.
 //!
 //! 1. The process that serves has the order: the [`Gate`].
-//! 2. Nothing is open to any address of the backend. `ledger` assigns each connection to its backends.
+//! 2. Nothing is open to any address of the backend. `address_ledger` assigns each connection to its backends.
 //! 3. No process lives that began before the order and could not be told. Such an *old worker* can always send one more
 //!    request: a retry, or an upload that it has buffered.
 //!
@@ -19,7 +19,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::ledger::{AddressLedger, UpstreamConnection};
+use super::address_ledger::{AddressLedger, UpstreamConnection};
 
 /// An old worker that has had no connection to a backend for this long holds only a strict wait. One stream to another
 /// backend can keep it alive for days.

@@ -5,7 +5,7 @@ use hyper::{
     header::{HOST, HeaderName, HeaderValue},
 };
 
-use crate::agent::input::is_word;
+use crate::agent::setting_values::is_word;
 
 const HEADERS_MAX: usize = 100;
 /// The headers that frame a request, which is the client's job.

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     agent::{
         http_client,
-        input::{GivenDuration, is_word, within},
+        setting_values::{GivenDuration, is_word, within},
     },
     client::protocol::is_mistyped_ip,
     shown,

@@ -31,7 +31,7 @@ use super::verifier::{BackendVerifier, covers};
 use crate::{
     agent::{
         clock,
-        input::{is_pem, resolve_paths},
+        setting_values::{is_pem, resolve_paths},
         sync::lock,
     },
     shown,

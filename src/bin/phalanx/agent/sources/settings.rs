@@ -12,7 +12,7 @@ use phalanx::{for_command::dns::DnsRecords, lb::BackendLabels};
 use serde::Deserialize;
 
 use crate::{
-    agent::input::{GivenDuration, within},
+    agent::setting_values::{GivenDuration, within},
     client::protocol::{DeclaredBackend, one_or_more},
     shown,
 };

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, num::NonZeroUsize};
 
 use serde::Deserialize;
 
-use crate::agent::input::address;
+use crate::agent::setting_values::address;
 
 /// Room for a table of `size 200k`.
 const MAX_KEYS: usize = 250_000;

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::agent::{
     Service,
-    web::{answer::HttpAnswer, gauges},
+    web::{gauges, response::HttpAnswer},
 };
 
 pub(super) const PATH: &str = "/metrics";

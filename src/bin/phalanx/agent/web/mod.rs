@@ -1,10 +1,10 @@
 //! The agent's read-only HTTP server for metrics and the live view, with its host check and connection limits.
 
-mod answer;
 mod gauges;
 mod metrics;
 #[cfg(feature = "ui")]
 mod pools;
+mod response;
 #[cfg_attr(not(feature = "ui"), path = "no_view.rs")]
 mod view;
 
@@ -35,8 +35,8 @@ use tokio::{
 };
 
 use self::{
-    answer::{HttpAnswer, plain},
     metrics::Exporter,
+    response::{HttpAnswer, plain},
     view::LiveView,
 };
 use crate::agent::Service;

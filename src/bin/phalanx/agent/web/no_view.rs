@@ -3,7 +3,7 @@
 use hyper::Uri;
 use tokio::sync::watch;
 
-use crate::agent::{Service, web::answer::HttpAnswer};
+use crate::agent::{Service, web::response::HttpAnswer};
 
 pub(super) use NoView as LiveView;
 

@@ -20,8 +20,8 @@ use crate::{
     agent::{
         Service,
         web::{
-            answer::{Content, HttpAnswer, plain},
             pools,
+            response::{Content, HttpAnswer, plain},
         },
     },
     client::{

@@ -12,8 +12,8 @@ use phalanx::for_command::files;
 use serde_json::json;
 
 use super::{
-    muting::MutedTerminal,
     steps::{FinishedStep, Roll},
+    terminal_echo::MutedTerminal,
     turn::{Stage, Turn},
 };
 use crate::client::{

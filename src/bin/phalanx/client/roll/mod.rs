@@ -5,10 +5,10 @@
 
 mod commands;
 mod console;
-mod muting;
 mod outcome;
 mod precheck;
 mod steps;
+mod terminal_echo;
 mod turn;
 
 use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};

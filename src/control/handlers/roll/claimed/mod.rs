@@ -8,8 +8,9 @@ use super::{
     claim::WrittenClaim,
     closing::{self, Closing},
     endpoints::RollScope,
+    floor_check,
     messages::{RollAnswer, RollStep, RollTerms, RollTurn, RollVerdict, TurnStanding},
-    plan, room,
+    plan,
     survey::{FoundTurn, Survey},
 };
 use crate::{
@@ -126,7 +127,7 @@ impl ClaimedRoll {
             let out =
                 self.turns.values().filter(|it| matches!(it.phase, TurnPhase::Out | TurnPhase::Undrained));
             let all: Vec<_> = out.flat_map(|turn| &turn.targets).chain(&targets).cloned().collect();
-            if let Some(why) = room::lack_of_room(&service, &all, &self.terms).await? {
+            if let Some(why) = floor_check::lack_of_room(&service, &all, &self.terms).await? {
                 return Ok(RollAnswer::waiting(why));
             }
         }

@@ -1,11 +1,11 @@
 //! The probe cycle (SWIM §3.1, Lifeguard): a direct ping, then indirect pings, then an accusation.
 //!
-//! `turns` times the probes. `ping` and `indirect_ping` handle their messages, which carry `digests`.
+//! `timing` times the probes. `ping` and `indirect_ping` handle their messages, which carry `digests`.
 
 mod digests;
 mod indirect_ping;
 mod ping;
-pub(in crate::proto::membership) mod turns;
+pub(in crate::proto::membership) mod timing;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -149,7 +149,7 @@ impl Protocol {
         self.correct_epoch_if_alone();
         self.raise_deferred_epoch();
         let local = self.swim.turns.target(&mut self.cx);
-        let period = turns::period(&self.cx);
+        let period = timing::period(&self.cx);
         let remote = match RemoteTurn::of(&mut self.cx.members, period) {
             Some(turn) if self.cx.is_meshed() => turn.target_in_mesh(&mut self.cx.members),
             Some(turn) => turn.target_among(self.cx.remote_partners()),

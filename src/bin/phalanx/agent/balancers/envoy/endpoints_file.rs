@@ -8,7 +8,7 @@ use super::{
 };
 use crate::agent::balancers::{
     file::{FileStatus, GeneratedFile},
-    node::LocalNode,
+    shared_handles::LocalNode,
 };
 
 pub(super) struct PoolFile {

@@ -10,8 +10,8 @@ use phalanx::lb::{
 use super::{Envoy, endpoints_file::PoolFile, processes::EnvoyProcesses};
 use crate::agent::{
     balancers::{
-        findings::Finding, ledger::UpstreamConnection, report::BalancerReport, target::DesiredBackend,
-        witness::Gate,
+        address_ledger::UpstreamConnection, health_reports::Finding, report::BalancerReport,
+        target::DesiredBackend, witness::Gate,
     },
     clock,
 };

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
     use crate::agent::{
         Names,
-        balancers::{findings::Findings, node::LocalNode},
+        balancers::{health_reports::Findings, shared_handles::LocalNode},
     };
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::agent::{
     balancers::{
-        ledger::Addresses,
+        address_ledger::Addresses,
         report::{BalancerReport, note},
         scopes::InPool,
         witness::{Census, Gate},

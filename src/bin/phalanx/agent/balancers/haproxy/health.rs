@@ -18,7 +18,7 @@ use super::{
     slots::SpareServers,
 };
 use crate::agent::balancers::{
-    findings::Finding,
+    health_reports::Finding,
     report::tally,
     target::{DesiredBackend, DesiredBackends},
 };

@@ -46,7 +46,7 @@ use crate::agent::{
     balancers::{
         bridge::{Bridge, polling_pause},
         inbox::times,
-        node::LocalNode,
+        shared_handles::LocalNode,
     },
     clock,
 };

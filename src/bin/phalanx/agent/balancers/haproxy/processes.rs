@@ -20,7 +20,9 @@ use super::{
     socket::{ask, listener},
 };
 use crate::agent::{
-    balancers::{ledger::UpstreamConnection, process::HostProcess, sockets::connections_of, witness::Census},
+    balancers::{
+        address_ledger::UpstreamConnection, process::HostProcess, sockets::connections_of, witness::Census,
+    },
     clock,
 };
 

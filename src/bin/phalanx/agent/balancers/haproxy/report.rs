@@ -10,7 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::settings::HaProxySettings;
-use crate::agent::balancers::findings::Finding;
+use crate::agent::balancers::health_reports::Finding;
 
 /// HAProxy's names of a `backend` section and one of its servers. Neither contains a space.
 pub(super) type ServerId = (Arc<str>, Arc<str>);

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::Deserialize;
 
-use crate::agent::input::GivenDuration;
+use crate::agent::setting_values::GivenDuration;
 
 /// Longer than the pause between the requests of one page or one script; a deploy waits this long for each backend.
 const STICKY_TIMEOUT: Duration = Duration::from_secs(30);

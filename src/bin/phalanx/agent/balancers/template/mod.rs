@@ -1,12 +1,12 @@
 //! Drives nginx, or any program that reads a file: renders a template, checks the result and runs a reload command.
 //!
-//! `load` follows each file until the program has it, `finder` finds the program's processes, and `evidence` reports.
+//! `load` follows each file until the program has it, `process_finder` finds the program's processes, and `evidence` reports.
 
 mod evidence;
-mod finder;
 mod language;
 mod load;
 mod nginx;
+mod process_finder;
 mod settings;
 mod source;
 mod trials;
@@ -18,7 +18,7 @@ use phalanx::lb::PoolMember;
 use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;
-use self::{finder::Finder, load::FileLoad, source::TemplateSource, trials::Trials};
+use self::{load::FileLoad, process_finder::Finder, source::TemplateSource, trials::Trials};
 use crate::{
     agent::{
         balancers::{

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{finder::Finder, nginx, source::TemplateSource};
+use super::{nginx, process_finder::Finder, source::TemplateSource};
 use crate::agent::balancers::{Examination, file::unwritable, http, mounts};
 
 /// The words of the manual's recipes that a drain relies on: the program, the word, and what is lost without it.

@@ -10,7 +10,7 @@ use std::{
 use phalanx::lb::BackendState;
 
 use super::{Program, source::addresses_between};
-use crate::agent::balancers::{ledger::Addresses, target::DesiredBackend};
+use crate::agent::balancers::{address_ledger::Addresses, target::DesiredBackend};
 
 /// A trial has at most this many other backends, or draining a zone would render the whole list for each of its backends.
 const TRIAL_OTHERS: usize = 32;

@@ -11,8 +11,8 @@ use minijinja::{
 };
 
 use super::{
-    item::{BackendItem, RowTable, SAMPLE, TemplateRow},
-    marks::plain,
+    backend_value::{BackendItem, RowTable, SAMPLE, TemplateRow},
+    percent_encoding::plain,
     pools::PoolBackends,
 };
 use crate::agent::sync::lock;

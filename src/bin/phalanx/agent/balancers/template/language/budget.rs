@@ -8,7 +8,7 @@ use std::{io, time::Duration};
 use minijinja::{Error, ErrorKind, State, Value, value::ValueKind};
 use tokio::time::Instant;
 
-use super::item::BackendItem;
+use super::backend_value::BackendItem;
 use crate::agent::clock;
 
 const TIME_MAX: Duration = Duration::from_secs(5);

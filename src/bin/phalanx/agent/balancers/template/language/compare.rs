@@ -3,9 +3,9 @@
 use minijinja::{Environment, Error, State, Value, value::ValueKind};
 
 use super::{
+    backend_value::SAMPLE_POOL,
     backends::TemplateBackends,
     escape::{text, unescaped},
-    item::SAMPLE_POOL,
 };
 
 /// The names of each operator as a test.

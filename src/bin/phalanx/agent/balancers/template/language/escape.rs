@@ -8,9 +8,9 @@ use minijinja::{
 };
 
 use super::{
+    backend_value::BackendItem,
     budget,
-    item::BackendItem,
-    marks::{self, marked, plain},
+    percent_encoding::{self, marked, plain},
 };
 
 /// JSON grows with its indentation before minijinja charges for it.
@@ -113,9 +113,9 @@ pub(super) fn replace(
         budget::charge_bytes(state, piece.len())?;
         if !pieces.is_empty() {
             pieces.push(new.clone());
-            rest = marks::split_at_plain(rest, old.len()).1;
+            rest = percent_encoding::split_at_plain(rest, old.len()).1;
         }
-        let (with_marks, after) = marks::split_at_plain(rest, piece.len());
+        let (with_marks, after) = percent_encoding::split_at_plain(rest, piece.len());
         rest = after;
         pieces.push(if value.is_safe() { Value::from_safe_string(with_marks.into()) } else { piece.into() });
     }
@@ -132,7 +132,7 @@ pub(super) fn safe(text: &str) -> Value {
 }
 
 pub(super) fn force(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
-    Ok(Value::from_safe_string(marks::encoded(&marked(&text(state, value)?))))
+    Ok(Value::from_safe_string(percent_encoding::encoded(&marked(&text(state, value)?))))
 }
 
 /// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to shells and HTML.

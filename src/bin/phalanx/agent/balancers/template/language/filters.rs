@@ -9,10 +9,10 @@ use minijinja::{
 };
 
 use super::{
+    backend_value::{BackendItem, SAMPLE},
     backends::TemplateBackends,
     budget, compare, escape,
-    item::{BackendItem, SAMPLE},
-    marks::plain,
+    percent_encoding::plain,
     pools,
 };
 

@@ -2,27 +2,29 @@
 //! generated file.
 //!
 //! - `classic` translates a text that has only the syntax of 0.1.0.
-//! - `tokens` finds the tags. `loops`, `facts` and `mistakes` read them, and `lines` leaves out lines without output.
+//! - `tokens` finds the tags. `loops`, `backend_usage` and `unknown_names` read them, and
+//!   `lines` leaves out lines without output.
 //! - `hooks` adds the calls of `filters`, `compare` and `pools`.
-//! - minijinja runs the result on `backends`, each an `item`, within `budget`. It prints through `escape` and `marks`.
+//! - minijinja runs the result on `backends`, each a `backend_value`, within `budget`.
+//!   It prints through `escape` and `percent_encoding`.
 
+mod backend_usage;
+mod backend_value;
 mod backends;
 mod budget;
 mod classic;
 mod compare;
 mod escape;
-mod facts;
 mod filters;
 mod hooks;
-mod item;
 mod lines;
 mod loops;
-mod marks;
-mod mistakes;
+mod percent_encoding;
 mod pools;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod unknown_names;
 
 use std::{
     collections::BTreeSet,
@@ -33,8 +35,10 @@ use std::{
 
 use minijinja::{Environment, Error, ErrorKind, Value};
 
-use self::{backends::TemplateBackends, budget::BoundedOutput, item::SAMPLE, mistakes::OwnWords};
-pub(super) use self::{facts::TemplateFacts, item::TemplateRow};
+pub(super) use self::{backend_usage::TemplateFacts, backend_value::TemplateRow};
+use self::{
+    backend_value::SAMPLE, backends::TemplateBackends, budget::BoundedOutput, unknown_names::OwnWords,
+};
 
 /// The beginning of the value of `revision`.
 pub(super) const REVISION_MARK: &str = "rev";
@@ -148,7 +152,7 @@ impl Template {
         let rendered =
             template.and_then(|template| template.render_captured_to(context, &mut output).map(drop));
         rendered.map_err(|error| explained(&error, backends))?;
-        Ok(marks::encoded(&String::from_utf8_lossy(&output.0)))
+        Ok(percent_encoding::encoded(&String::from_utf8_lossy(&output.0)))
     }
 }
 

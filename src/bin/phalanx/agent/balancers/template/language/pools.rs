@@ -13,7 +13,7 @@ use minijinja::{
     value::{Enumerator, Kwargs, Object, ObjectRepr, from_args},
 };
 
-use super::item::{BackendItem, SplitMark};
+use super::backend_value::{BackendItem, SplitMark};
 
 /// The filters that return some of the backends that they are given.
 pub(super) const KEEP_BACKENDS: [&str; 8] =

@@ -10,8 +10,8 @@ use minijinja::{
 };
 
 use super::{
+    backend_value::{FIELDS, unknown_field},
     filters::METHODS,
-    item::{FIELDS, unknown_field},
     tokens::{Tag, TagToken},
 };
 

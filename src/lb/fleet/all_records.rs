@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Fleet;
-use super::record::BalancerRecord;
+use super::own_record::BalancerRecord;
 use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
 use crate::lb::{BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables};
 use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn};

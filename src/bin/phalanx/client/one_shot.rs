@@ -12,7 +12,7 @@ use crate::{
     client::{
         apply, backends, balancers, confirm,
         connection::{Agent, typed, typed_items},
-        happening::dated,
+        event_line::dated,
         limits,
         options::{Ask, BackendsCommand, DEFAULT_WAIT, Floor, Which},
         orders,
@@ -20,11 +20,11 @@ use crate::{
             EventList, ExplainAnswer, FORGETS, InfoAnswer, JoinAnswer, LIMIT, MemberList, MemberPart,
             REQUEST_LEN_MAX, RecordRow, ReloadAnswer, Request, StatsAnswer, TypeList,
         },
-        records, returning, roles, roll,
+        records, roles, roll,
         show::{
             MEMBER, clean, counted, counters, has_colours, member, painted, plural, report_of, table, value,
         },
-        top,
+        top, undrain_wait,
     },
     report::{Failure, Report, shell},
 };
@@ -57,7 +57,7 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
     if let Ask::Undrain { wait, .. } = ask
         && let Some(limit) = waited(*wait, None)
     {
-        return returning::wait(&mut agent, &typed(answer)?, limit).await;
+        return undrain_wait::wait(&mut agent, &typed(answer)?, limit).await;
     }
     let report = report(ask, items, answer, None, json)?;
     if let Ask::Explain { node } | Ask::Roles { adopt_from: Some(node), .. } = ask

@@ -8,7 +8,7 @@ use std::{
 use phalanx::{Cluster, lb::Fleet};
 use tokio::sync::watch;
 
-use super::{findings::Findings, inbox::ChangeInbox};
+use super::{health_reports::Findings, inbox::ChangeInbox};
 use crate::agent::{Names, checks::CheckSettings};
 
 #[derive(Clone)]

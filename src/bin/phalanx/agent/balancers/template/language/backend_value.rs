@@ -16,7 +16,7 @@ use minijinja::{
 };
 use phalanx::lb::{BackendLabels, BackendState};
 
-use super::marks::plain;
+use super::percent_encoding::plain;
 use crate::agent::sync::lock;
 
 pub(super) const FIELDS: [&str; 14] = [
