@@ -8,6 +8,7 @@ pub(super) mod events;
 pub(super) mod operator_writes;
 mod provider_queue;
 pub(super) mod providers;
+mod readers;
 pub(super) mod threads;
 pub(super) mod vanished_records;
 pub(super) mod watchers;

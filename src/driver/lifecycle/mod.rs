@@ -6,6 +6,8 @@ pub(super) mod participant;
 pub(super) mod reconfigure;
 pub(super) mod runtime_check;
 pub(super) mod stages;
+mod start;
+mod stop;
 pub(super) mod transitions;
 #[cfg(unix)]
 mod upgrade;

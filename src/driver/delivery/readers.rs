@@ -1,0 +1,109 @@
+//! Registers the program's subscribers, watchers and providers, and publishes events and changes to them.
+
+use std::sync::Arc;
+
+use super::{
+    bounded_queue::FEED_LEN_MAX,
+    change_queue::{ChangeReader, TableInput},
+    events::{EventStream, Subscription},
+    operator_writes,
+    providers::Worker,
+    watchers::StateStream,
+};
+use crate::{
+    ClusterEvent, Error, EventData, EventKind, StateChange, StateProvider, StateType,
+    driver::{Driver, monitoring::log},
+    proto::store::listeners::{Heard, RecordListeners},
+    util::clock,
+};
+
+impl Driver {
+    pub(crate) fn subscribe(&self, callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>) -> Subscription {
+        self.subscribers.subscribe(callback)
+    }
+
+    pub(crate) fn events(&self) -> EventStream {
+        EventStream(self.subscribers.stream(|_| true))
+    }
+
+    pub(crate) fn watch(self: &Arc<Self>, state_type: &StateType) -> StateStream {
+        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Program)
+    }
+
+    /// Watches a type for a table, which also receives the records of dead nodes.
+    pub(crate) fn watch_for_table(self: &Arc<Self>, state_type: &StateType, room: usize) -> StateStream {
+        StateStream::new(self, state_type, room, ChangeReader::Feed)
+    }
+
+    pub(crate) fn register_provider(
+        self: &Arc<Self>,
+        provider: Arc<dyn StateProvider>,
+        check: impl FnOnce(&StateType) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let state_type = provider.provider_type(); // user code: before any lock
+        check(&state_type)?;
+        self.providers.register(Worker::new(state_type, provider, self))?.start_thread();
+        Ok(())
+    }
+
+    pub(crate) fn has_provider(&self, state_type: &StateType) -> bool {
+        self.providers.has(state_type)
+    }
+
+    /// The provided type of this name, unless both a shared and a per-node type have it.
+    pub(crate) fn provided_type(&self, name: &str) -> Option<StateType> {
+        self.providers.only_named(name)
+    }
+
+    pub(crate) fn unregister_provider(&self, state_type: &StateType) -> bool {
+        self.providers.unregister(state_type)
+    }
+
+    /// Publishes an event about this node.
+    pub(in crate::driver) fn publish_own(&self, kind: EventKind, data: EventData) {
+        self.publish(ClusterEvent::new(kind, Some(self.node_id()), clock::wall_now(), data));
+    }
+
+    pub(in crate::driver) fn publish(&self, event: ClusterEvent) {
+        log::event(&self.node_id, &event);
+        match &event.data {
+            EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),
+            EventData::Switched { state_type, .. } => {
+                self.watchers.notify_tables_of(&TableInput::Reset, |of| of.as_str() == state_type);
+            }
+            _ if event.kind == EventKind::ClusterStopped => self.watchers.notify_tables(&TableInput::Reset),
+            _ => {}
+        }
+        self.subscribers.publish(event);
+    }
+
+    /// Lets the core find out whether a type's records have any listeners.
+    pub(in crate::driver) fn audience(&self) -> RecordListeners {
+        let subscribers = Arc::clone(&self.subscribers);
+        let watchers = Arc::clone(&self.watchers);
+        let providers = Arc::clone(&self.providers);
+        let arrivals = Arc::clone(&self.arrivals);
+        RecordListeners::new(move |of| {
+            let records = providers.has(of);
+            let has_readers = arrivals.has_readers() || subscribers.has_readers() || watchers.watch(of);
+            let changes = has_readers || (records && operator_writes::is_operator());
+            Heard { changes, records }
+        })
+    }
+
+    /// Publishes a record change. A million may arrive at once, so records are cloned only for actual readers.
+    pub(in crate::driver) fn publish_change(&self, change: &StateChange) {
+        self.watchers.publish(change);
+        self.arrivals.note(change, &self.node_id);
+        if let Some(record) = change.record()
+            && self.subscribers.has_readers()
+        {
+            let removed = !matches!(change, StateChange::Put { .. });
+            let source = record.source_node.clone();
+            let record = Box::new(record.clone());
+            let data = EventData::State { record, removed };
+            let event = ClusterEvent::new(EventKind::StateChanged, Some(source), clock::wall_now(), data);
+            self.subscribers.publish(event);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Contacts the seeds, the known peers and the program's seed sources when a run starts.
+
+use std::{net::IpAddr, sync::Arc};
+
+use tokio::time::timeout;
+
+use super::{
+    advertise,
+    seeds::{self, SeedOrigin, SeedOutcome},
+};
+use crate::{
+    Error, SeedSource,
+    driver::{Driver, FIRST_ROUND, running::Running},
+    proto::Protocol,
+    util::sync::lock,
+};
+
+#[derive(Default)]
+pub(in crate::driver) struct SeedSources {
+    all: Vec<Arc<dyn SeedSource>>,
+    /// The id of the run that has started to query them.
+    asked_in: u64,
+}
+
+impl Driver {
+    pub(crate) fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
+        let mut sources = lock(&self.sources);
+        sources.all.push(Arc::clone(&source));
+        // Checked under the lock: a concurrent start has either read the list already or will see this source.
+        if let Some(run) = self.run().filter(|run| run.run_id == sources.asked_in) {
+            let (first, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
+            run.spawn(seeds::contact(Arc::downgrade(&run), SeedOrigin::Source(source), first));
+        }
+    }
+
+    /// Waits until a seed admits this node, a peer connects, all seeds have failed, or `FIRST_ROUND` is over.
+    ///
+    /// A duplicate node id is an error only if no seed admits us: one bad member must not keep others from starting.
+    pub(in crate::driver) async fn first_round(self: &Arc<Self>, run: &Arc<Running>) -> Result<(), Error> {
+        run.first_claim().await?;
+        let mut others: Vec<_> = {
+            let mut sources = lock(&self.sources);
+            sources.asked_in = run.run_id;
+            sources.all.iter().cloned().map(SeedOrigin::Source).collect()
+        };
+        let known: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
+        if !known.is_empty() {
+            others.push(SeedOrigin::Known(known));
+        }
+        #[cfg(feature = "authority")]
+        others.extend(self.seeds_of_issuer());
+        let mut outcomes = self.start_background(run, others);
+        run.step(Protocol::look_for_others);
+        let round = async {
+            while let Some(outcome) = outcomes.recv().await {
+                if matches!(outcome, SeedOutcome::Joined(_)) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            _ = timeout(FIRST_ROUND, round) => {}
+            () = run.met() => {}
+        }
+        match run.incumbent() {
+            Some(incumbent) => Err(Error::DuplicateNodeId { node_id: self.node_id(), incumbent }),
+            None => Ok(()),
+        }
+    }
+
+    pub(in crate::driver) async fn advertised_ip(&self) -> Option<IpAddr> {
+        let setup = self.setup();
+        advertise::resolve_first(setup.checked.advertise.as_ref()?, setup.config.bind_address).await
+    }
+}

@@ -1,0 +1,149 @@
+//! Starts a run: chooses its epoch, opens its socket, restores its state and contacts the seeds.
+
+use std::sync::{Arc, atomic::Ordering::SeqCst};
+
+use super::{runtime_check, stages::StartClaim, transitions::Transition};
+use crate::{
+    Error, EventData, EventKind, Identity, Status,
+    driver::{
+        Driver,
+        identity::certificate_expiry,
+        persistence::{fallback, state_file::InitialState},
+        results::Started,
+        running::Running,
+        transport_host,
+    },
+    proto,
+    util::{clock, sync::lock},
+};
+
+impl Driver {
+    pub(crate) async fn start(self: &Arc<Self>) -> Result<Option<Started>, Error> {
+        self.start_with(None).await
+    }
+
+    pub(in crate::driver) async fn start_with(
+        self: &Arc<Self>,
+        initial: Option<InitialState>,
+    ) -> Result<Option<Started>, Error> {
+        let enabled = self.setup().config.enabled;
+        if enabled {
+            runtime_check::check()?;
+        }
+        self.begin_threads()?; // tables work without a running node
+        let runtime = tokio::runtime::Handle::try_current().ok();
+        if !enabled {
+            self.announce(Transition::Start(runtime.as_ref()));
+            return Ok(None);
+        }
+        let is_inherited = initial.is_some();
+        let is_taken_back = initial.as_ref().is_some_and(|initial| initial.is_taken_back);
+        let run_id = loop {
+            match self.lifecycle.begin_start(is_taken_back) {
+                StartClaim::Granted(run_id) => break run_id,
+                StartClaim::Refused => return Ok(None),
+                StartClaim::After(run_id) => self.lifecycle.ended(run_id).await,
+            }
+        };
+        let mut attempt = Attempt { driver: self, run_id, is_complete: false };
+        self.announce(Transition::Start(runtime.as_ref()));
+        // A disk, a name server or an issuer that does not answer must not hold up a stop.
+        let initial = async {
+            #[cfg(feature = "authority")]
+            self.get_certificate().await?;
+            self.restore_lists().await;
+            Ok::<_, Error>(match initial {
+                Some(initial) => initial,
+                None => self.initial_state().await,
+            })
+        };
+        let InitialState { saved, fault, advertised, port, .. } = tokio::select! {
+            () = self.lifecycle.stopping(run_id) => return Err(Error::StoppedWhileStarting),
+            initial = initial => initial?,
+        };
+        let (run, epoch) = {
+            let _no_update = lock(&self.updating);
+            if !self.lifecycle.is(run_id, Status::Starting) {
+                return Err(Error::StoppedWhileStarting); // the next start may have begun already
+            }
+            let (identity, epoch) = self.begin_epoch(saved.summary.epoch)?;
+            let run = transport_host::attach(|host| {
+                Running::open(self, run_id, &identity, epoch, advertised, port, host)
+            })?;
+            // Before the first write, so that the previous run's records cannot win over it.
+            run.step(|protocol, now| protocol.restore_clock(saved.summary.clock, now));
+            if !self.lifecycle.install(&run) {
+                run.kill();
+                return Err(Error::StoppedWhileStarting);
+            }
+            (run, epoch)
+        };
+        let address = run.bound;
+        let node_id = self.node_id();
+        let cluster = run.cluster.as_str();
+        let zone = self.setup().config.zone.clone();
+        tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
+        self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
+        run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
+        #[cfg(feature = "authority")]
+        self.watch_enrolment(&run, saved.summary.epoch == 0);
+        #[cfg(feature = "metrics")]
+        run.spawn(crate::driver::monitoring::metrics_report::report_periodically(Arc::downgrade(self)));
+        self.providers.offer_if(|_| true);
+        let fallback = saved.fallback(is_inherited);
+        run.saving.was_whole.store(fallback.is_some(), SeqCst);
+        self.restore(&run, saved, fault).await;
+        if let Some(fallback) = fallback {
+            run.spawn(fallback::await_silence(Arc::downgrade(&run), fallback));
+        }
+        tokio::select! {
+            biased;
+            () = self.lifecycle.stopping(run_id) => {}
+            result = self.first_round(&run) => result?,
+        }
+        // From here on a concurrent stop is responsible for ending the run.
+        attempt.is_complete = true;
+        if !self.lifecycle.is(run_id, Status::Running) {
+            return Err(Error::StoppedWhileStarting);
+        }
+        #[cfg(feature = "metrics")]
+        self.report_metrics(); // shows the new status
+        Ok(Some(Started { node_id: self.node_id(), address }))
+    }
+
+    /// Returns the identity to start with, and an epoch greater than every earlier one.
+    pub(in crate::driver) fn begin_epoch(&self, remembered: u64) -> Result<(Identity, u64), Error> {
+        let mut settings = lock(&self.settings);
+        let identity = settings.identity.clone().ok_or_else(|| Error::Identity {
+            what: "identity".into(),
+            fault: "the node has none".into(),
+            remedy: "set tls.ca, tls.cert and tls.key, or give the config an identity".into(),
+            source: None,
+        })?;
+        // An epoch far in the future came from a wrong clock, and peers would refuse it.
+        let now = proto::time::wall_ms(clock::wall_now());
+        let is_usable = |epoch: &u64| *epoch <= now.saturating_add(proto::AHEAD_MAX_MS);
+        let last = [settings.last_epoch, remembered].into_iter().filter(is_usable).max().unwrap_or(0);
+        // Random, because the file may be an old one, from which another run has started. The two would share dots.
+        let step = fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
+        let is_from_file = last > settings.last_epoch && last >= now;
+        let epoch = now.max(last.saturating_add(if is_from_file { step } else { 1 }));
+        settings.last_epoch = epoch;
+        Ok((identity, epoch))
+    }
+}
+
+/// A start in progress. Dropping it before it completes rolls the start back.
+struct Attempt<'a> {
+    driver: &'a Arc<Driver>,
+    run_id: u64,
+    is_complete: bool,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.driver.end(self.run_id);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Ends a run, with a leave or as in a crash.
+
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst, mpsc},
+    time::Duration,
+};
+
+use super::{participant::KeeperDuty, stages::StopDuty, transitions::Transition};
+use crate::{
+    EventData, EventKind,
+    driver::{Driver, QUIESCE_MAX, persistence::state_file, running::Running},
+    types::error::OneLine,
+    util::sync::lock,
+};
+
+/// Time limit of a stop: spreading the leave, draining connections, and slack for a loaded machine.
+const STOP_MAX: Duration = Duration::from_secs(4);
+
+impl Driver {
+    /// Leaves the cluster; returns once everything is closed.
+    pub(crate) async fn stop(self: &Arc<Self>) {
+        // Direct messages end with the run. The stop goes on even if this future is dropped meanwhile.
+        let mut stop = PendingStop(Some(self));
+        if self.run().is_some() {
+            let _ = self.ask_keeper(KeeperDuty::Flush).await;
+        }
+        stop.0 = None;
+        self.lifecycle.ended(self.begin_stop()).await;
+    }
+
+    /// Returns the id of the run that stops.
+    fn begin_stop(self: &Arc<Self>) -> u64 {
+        #[cfg(feature = "metrics")]
+        self.report_metrics(); // the counters end with the run
+        self.announce(Transition::Leave);
+        let (run_id, duty) = self.lifecycle.begin_stop();
+        match duty {
+            StopDuty::Leave(run) => self.close_down(run_id, run),
+            StopDuty::CancelStart => {
+                // The start's future may never be polled again. If it is opening a run right now, it closes that first.
+                let _no_start = lock(&self.updating);
+                self.end(run_id);
+            }
+            StopDuty::End => self.end(run_id),
+            StopDuty::Wait => {}
+        }
+        run_id
+    }
+
+    /// Ends the run like a killed process. The handle can be started again.
+    #[cfg(feature = "testing")]
+    pub(crate) fn crash(&self) {
+        self.end(self.lifecycle.run_id());
+        self.peers.forget();
+    }
+
+    /// Called when the last handle is dropped: peers see a crash, and readers' streams end.
+    pub(crate) fn abandon(&self) {
+        lock(&self.last_seen).close();
+        self.end(self.lifecycle.run_id());
+        self.subscribers.close();
+        self.watchers.close();
+        self.providers.close();
+        self.channels.close();
+        self.threads.close();
+    }
+
+    /// Spreads the leave on the run's runtime and ends the run from a thread, so that a stop completes even if its
+    /// future is dropped or the runtime is gone or stalled.
+    pub(in crate::driver) fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
+        let (alive, gone) = mpsc::channel::<()>();
+        let leaving = Arc::clone(&run);
+        let file = self.state_file();
+        run.runtime.spawn(async move {
+            leaving.note_peers();
+            // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
+            let write = async {
+                if let Some(file) = file
+                    && leaving.saving.is_restored.load(SeqCst)
+                    && let Err(error) = state_file::write(Arc::clone(&leaving), file.clone()).await
+                {
+                    tracing::warn!(
+                        target: "phalanx::driver",
+                        fault = file.fault(&error),
+                        advice = "check the free space and the permissions of state-dir",
+                        "stopping without saving the state file"
+                    );
+                }
+            };
+            tokio::join!(leaving.leave(), write);
+            drop(alive);
+        });
+        let driver = Arc::clone(self);
+        let thread = std::thread::Builder::new().name("phalanx-stop".into()).spawn(move || {
+            let _ = gone.recv_timeout(STOP_MAX); // ends when the sender does
+            // A writer of the state file finishes first or finds the run ended: the file never changes after a stop.
+            let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
+            run.kill();
+            drop(writing);
+            let removals = driver.providers.rest(QUIESCE_MAX);
+            lock(&driver.last_seen).extend(removals);
+            driver.end(run_id);
+        });
+        if let Err(error) = thread {
+            tracing::warn!(
+                target: "phalanx::driver",
+                error = %OneLine(&error),
+                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                "no thread for a graceful stop; stopping without a leave"
+            );
+            self.end(run_id);
+        }
+    }
+
+    /// Ends a run at any stage. Anything still open is closed as in a crash.
+    pub(in crate::driver) fn end(&self, run_id: u64) {
+        let has_ended = self.lifecycle.end(run_id, |run| {
+            run.kill();
+            tracing::info!(target: "phalanx::node", node = %self.node_id(), "the node has stopped");
+            self.publish_own(EventKind::ClusterStopped, EventData::None);
+        });
+        if has_ended {
+            #[cfg(feature = "metrics")]
+            self.report_metrics();
+        }
+    }
+}
+
+/// A stop that waits for the keeper of rate limits. Dropping it begins the stop at once.
+struct PendingStop<'a>(Option<&'a Arc<Driver>>);
+
+impl Drop for PendingStop<'_> {
+    fn drop(&mut self) {
+        if let Some(driver) = self.0 {
+            driver.begin_stop();
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Reads the state file at a start, and loads it into the new run.
+
+use std::sync::{Arc, atomic::Ordering::SeqCst};
+
+use tokio::{task::spawn_blocking, time::timeout};
+
+use super::state_file::{self, ReadFault};
+use crate::driver::{Driver, READ_MAX, running::Running};
+
+impl Driver {
+    pub(in crate::driver) fn state_file(&self) -> Option<state_file::StateFile> {
+        let config = &self.setup().config;
+        let dir = config.state_dir.as_ref()?;
+        Some(state_file::StateFile::of(dir, &self.node_id, config.persist_state, &self.writing))
+    }
+
+    /// Returns the saved state, and the fault if it could not be read.
+    pub(in crate::driver) async fn read_state_file(&self) -> (state_file::SavedState, Option<ReadFault>) {
+        let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
+            return (state_file::SavedState::default(), None);
+        };
+        let late = file.kept(&format_args!("it was not read within {READ_MAX:?}"));
+        let reading = spawn_blocking(move || file.read(identity.cluster_name()));
+        let read = timeout(READ_MAX, reading).await.ok().and_then(Result::ok);
+        read.unwrap_or((state_file::SavedState::default(), Some(late)))
+    }
+
+    /// Loads saved state into a new run, then starts the task that writes the state file.
+    pub(in crate::driver) async fn restore(
+        self: &Arc<Self>,
+        run: &Arc<Running>,
+        saved: state_file::SavedState,
+        fault: Option<ReadFault>,
+    ) {
+        let file = self.state_file();
+        let has_file = file.is_some();
+        if !has_file && saved.is_empty() {
+            return;
+        }
+        run.expect_peers(&saved.summary);
+        let new = Arc::clone(run);
+        let restoring = spawn_blocking(move || {
+            saved.restore(&new);
+            fault.or_else(|| file?.check_access())
+        });
+        let Ok(fault) = restoring.await else { return };
+        run.saving.is_unread.store(matches!(fault, Some(ReadFault::Kept(_))), SeqCst);
+        if let Some(ReadFault::Kept(fault) | ReadFault::SetAside(fault)) = fault {
+            self.report_state_file_fault(fault);
+        }
+        if has_file {
+            run.saving.is_restored.store(true, SeqCst);
+            run.spawn(state_file::write_periodically(Arc::downgrade(run), Arc::downgrade(self)));
+        }
+    }
+}
