@@ -24,7 +24,7 @@ use super::known_peers::ABSENT_MAX;
 use crate::{
     Error, NodeId, SeedSource,
     config::{SEEDS_FILE_LEN_MAX, Seed, read_bounded, seeds_in},
-    driver::running::{Running, incumbent},
+    driver::running::{Running, admission::incumbent},
     proto::{Protocol, membership::links::seeds::Answer},
     types::error::OneLine,
     util::{

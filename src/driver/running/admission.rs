@@ -1,0 +1,49 @@
+//! Dials seeds, and remembers whether one has admitted this node or knows another process with its id.
+
+use std::{net::SocketAddr, sync::atomic::Ordering::Relaxed, time::Duration};
+
+use super::Running;
+use crate::{Error, NodeId, util::sync::lock, wire::CloseCode};
+
+impl Running {
+    /// Dials a seed. Returns the peer that admitted us, or `None` if the address leads to this node.
+    pub(in crate::driver) async fn dial_seed(
+        &self,
+        address: SocketAddr,
+        patience: Duration,
+    ) -> Result<Option<NodeId>, Error> {
+        let transport = self.transport().ok_or(Error::NotRunning)?;
+        let dialled = transport.dial_seed_within(address, patience).await;
+        if let Some(at) = dialled.as_ref().err().and_then(incumbent) {
+            *lock(&self.incumbent) = Some(at);
+        }
+        let peer = dialled?;
+        if peer == self.node_id {
+            return Ok(None);
+        }
+        self.is_admitted.store(true, Relaxed);
+        Ok(Some(peer))
+    }
+
+    /// Waits for the first connection to a peer.
+    pub(in crate::driver) async fn met(&self) {
+        let _ = self.is_connected.subscribe().wait_for(|is_connected| *is_connected).await; // `self` owns the sender
+    }
+
+    /// The address of another live process with this node's id, unless some seed has admitted us.
+    pub(in crate::driver) fn incumbent(&self) -> Option<String> {
+        let incumbent = lock(&self.incumbent).clone();
+        if self.is_admitted.load(Relaxed) { None } else { incumbent }
+    }
+}
+
+/// The address of the other process, if the refusal is for a duplicate node id. Only the code decides; the address is
+/// parsed from the reason for display.
+pub(in crate::driver) fn incumbent(error: &Error) -> Option<String> {
+    let Error::Refused { code, reason, .. } = error else { return None };
+    if *code != CloseCode::DUPLICATE_ID.0 {
+        return None;
+    }
+    let at = reason.rsplit_once(" at ").and_then(|(_, at)| at.parse::<SocketAddr>().ok());
+    Some(at.map_or_else(|| "an unknown address".into(), |at| at.to_string()))
+}

@@ -1,0 +1,45 @@
+//! Puts a new certificate, new roots or new CRLs in force, for the core and the transport at once.
+
+use super::Running;
+use crate::{
+    Error, Identity,
+    driver::identity::{crypto::term_of, reload},
+    identity::Policy,
+    proto::{Now, Protocol},
+    util::clock,
+};
+
+impl Running {
+    /// Switches to a new identity, or keeps the old on error. Returns the number of connections closed.
+    pub(in crate::driver) fn reload(&self, identity: &Identity, policy: Policy) -> Result<usize, Error> {
+        self.put_in_force(identity, policy, |protocol, now| {
+            protocol.note_own_term(term_of(identity));
+            self.crypto.note_reload();
+            protocol.on_new_certificate(now);
+            self.note_progress();
+        })
+    }
+
+    /// Like `reload`, where only the trusted CAs, lists or policy have changed.
+    pub(in crate::driver) fn trust(&self, identity: &Identity, policy: Policy) -> Result<usize, Error> {
+        self.put_in_force(identity, policy, |_, _| ())
+    }
+
+    fn put_in_force(
+        &self,
+        identity: &Identity,
+        policy: Policy,
+        then: impl FnOnce(&mut Protocol, Now),
+    ) -> Result<usize, Error> {
+        let Some(transport) = self.transport() else { return Ok(0) };
+        let successor = self.crypto.in_force.successor(identity, policy, clock::wall_now())?;
+        let lists = reload::lists_of(identity);
+        self.step(|protocol, now| {
+            // In the same step, or a record signed in between would name the old certificate.
+            self.crypto.in_force.replace(successor);
+            protocol.take_lists(lists, now);
+            then(protocol, now);
+        });
+        Ok(transport.judge_again())
+    }
+}

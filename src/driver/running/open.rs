@@ -1,0 +1,148 @@
+//! Assembles a run from the settings and the identity: its transport, its core and its first tasks.
+
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, AtomicU64},
+    },
+};
+
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, watch},
+    time::sleep_until,
+};
+
+use super::{
+    Core, Running, Saving,
+    timer::{RuntimeGuard, run_timer},
+};
+#[cfg(feature = "metrics")]
+use crate::metrics::Meter;
+use crate::{
+    Error, Identity,
+    driver::{
+        Driver,
+        core_clock::CoreClock,
+        discovery::routes::{self, AddressHints},
+        identity::{
+            crypto::{IdentityCrypto, term_of},
+            reload,
+        },
+        yielding::WorkTurn,
+    },
+    identity::InForce,
+    net::{NetConfig, Transport, TransportHost},
+    proto::{CoreCrypto, Protocol, Time},
+    util::{clock, step_lock::StepLock},
+};
+
+/// Revocation lists from peers that may wait for verification, at most 16 MiB each.
+const LISTS_WAITING_MAX: usize = 4;
+
+impl Running {
+    /// Binds the socket and starts the core on the current runtime, which `runtime::check` must have checked.
+    pub(in crate::driver) fn open(
+        driver: &Arc<Driver>,
+        run_id: u64,
+        identity: &Identity,
+        epoch: u64,
+        advertised: Option<IpAddr>,
+        port: Option<u16>,
+        host: Arc<dyn TransportHost>,
+    ) -> Result<Arc<Self>, Error> {
+        let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
+        let setup = driver.setup();
+        let config = &setup.config;
+        let policy = config.tls.policy();
+        identity.check_usable(policy, clock::wall_now())?;
+        identity.check_zone(config.zone.as_deref())?; // it may differ from the configured identity
+        let in_force = InForce::new(identity, policy)?;
+        let crypto = Arc::new(IdentityCrypto { in_force: in_force.clone(), key: Mutex::default() });
+        let mut bind = config.bound();
+        if bind.port() == 0
+            && let Some(port) = port
+        {
+            bind.set_port(port);
+        }
+        let net = NetConfig {
+            bind,
+            cluster: identity.cluster_name().into(),
+            node_id: driver.node_id(),
+            max_connections: config.max_connections,
+            has_zone: config.zone.is_some(),
+        };
+        let clock = CoreClock::new();
+        let transport = Transport::bind(net.clone(), in_force, host)?;
+        let bound = transport.local_address();
+        let advertised = match setup.checked.advertise.as_ref().zip(advertised) {
+            Some((advertise, ip)) => advertise.at(ip, bound),
+            None => routes::at_start(bound, &setup.checked.seeds),
+        };
+        let settings = driver.protocol_config(net.cluster.clone(), advertised, epoch);
+        let signs_nothing = settings.signs_nothing();
+        let mut protocol = Protocol::new(
+            settings,
+            Arc::clone(&crypto) as Arc<dyn CoreCrypto>,
+            clock::entropy(),
+            clock.now(),
+        );
+        protocol.set_listeners(driver.audience());
+        protocol.set_clock(driver.versions.share());
+        protocol.take_lists(reload::lists_of(identity), clock.now());
+        protocol.note_own_term(term_of(identity));
+        let (lists, lists_of_peers) = mpsc::channel(LISTS_WAITING_MAX);
+        let core = Core {
+            protocol,
+            transport,
+            latest: Time::ZERO,
+            alarm: Box::pin(sleep_until(clock::monotonic())),
+            armed: None,
+            presence: 0,
+            tickets: HashMap::new(),
+            last_ticket: 0,
+            is_sealed: false,
+            #[cfg(feature = "metrics")]
+            longest: [0; crate::proto::QUEUES],
+        };
+        let run = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            driver: Arc::downgrade(driver),
+            run_id,
+            clock,
+            core: StepLock::new(Some(core)),
+            turn: WorkTurn::default(),
+            signs_nothing,
+            last_stream: AtomicU64::new(0),
+            peers: Arc::clone(&driver.peers),
+            asked: Mutex::default(),
+            saving: Saving::default(),
+            fallback: OnceLock::new(),
+            runtime,
+            has_retired: AtomicBool::new(false),
+            tasks: Mutex::new(Some(Vec::new())),
+            leave_spread: watch::Sender::new(false),
+            synced: Arc::new(watch::Sender::new(None)),
+            waiting: watch::Sender::new(u64::MAX),
+            crypto,
+            lists,
+            history: Mutex::default(),
+            incumbent: Mutex::default(),
+            is_admitted: AtomicBool::new(false),
+            is_connected: watch::Sender::new(false),
+            bound,
+            address_hints: AddressHints::new(&setup.checked.seeds),
+            #[cfg(feature = "metrics")]
+            meter: Meter::new(&net.node_id),
+            node_id: net.node_id,
+            cluster: net.cluster,
+            epoch,
+        });
+        run.spawn(run_timer(RuntimeGuard(Arc::downgrade(&run))));
+        run.spawn(reload::judge_lists(Arc::downgrade(driver), lists_of_peers));
+        run.spawn(reload::take_authorities(Arc::downgrade(driver), Arc::clone(run.crypto.in_force.shown())));
+        Ok(run)
+    }
+}

@@ -1,0 +1,151 @@
+//! Performs the core's outputs under its lock. Log lines are deferred until the lock is released.
+
+use std::time::Duration;
+
+use tracing::level_filters::LevelFilter;
+
+use super::{Core, Running};
+use crate::{
+    ProbeOutcome,
+    driver::{Driver, TableInput, delivery::operator_writes, monitoring::log},
+    proto::Output,
+    types::error::OneLine,
+    util::{
+        clock,
+        sync::{DeferredLogs, lock},
+    },
+};
+
+/// The sleep of the timer task if the core has no deadline.
+const ALARM_MAX: Duration = Duration::from_secs(3_600);
+
+impl Running {
+    /// Performs the core's outputs and rearms the timer.
+    pub(super) fn settle(&self, core: &mut Core) -> DeferredLogs<'_> {
+        let mut lines = DeferredLogs::default();
+        if let Some(driver) = self.driver.upgrade() {
+            let presence = core.protocol.presence_revision();
+            if core.presence != presence {
+                core.presence = presence;
+                // Before the outputs, so that the snapshot has an event's change, and tables see a node revive before
+                // they see its records.
+                driver.lifecycle.update_members(self.run_id, |before| core.protocol.live_members(before));
+                driver.watchers.notify_tables(&TableInput::Members);
+            }
+            while let Some(output) = core.protocol.poll_output() {
+                self.perform(core, &driver, output, &mut lines);
+            }
+            // Never the last reference, whose drop would lock again: the caller holds a handle or the run.
+            drop(driver);
+        }
+        if self.waiting.receiver_count() > 0 {
+            let (_, waiting) = core.protocol.written_and_waiting();
+            self.waiting.send_if_modified(|oldest| {
+                let has_changed = *oldest != waiting;
+                *oldest = waiting;
+                has_changed
+            });
+        }
+        if let Some(news) = self.crypto.take_news() {
+            lines.push(move || match news {
+                Ok(()) => tracing::info!(target: "phalanx::driver::running", "the private key signs again"),
+                Err(error) => tracing::warn!(
+                    target: "phalanx::driver::running",
+                    error = %OneLine(&error),
+                    advice = "check the signing device, and that the certificate matches its key",
+                    "the private key refuses to sign"
+                ),
+            });
+        }
+        let next = core.protocol.poll_timeout();
+        if core.armed != next {
+            core.armed = next;
+            let deadline = next.and_then(|next| self.clock.instant(next));
+            core.alarm.as_mut().reset(deadline.unwrap_or_else(|| clock::monotonic() + ALARM_MAX));
+        }
+        lines
+    }
+
+    fn perform<'a>(&'a self, core: &mut Core, driver: &Driver, output: Output, lines: &mut DeferredLogs<'a>) {
+        let transport = &core.transport;
+        match output {
+            Output::Send { to, bytes } => {
+                transport.send(&to, bytes); // drops are counted
+            }
+            Output::SendOnStream { to, bytes } => {
+                transport.send_on_stream(&to, bytes);
+            }
+            Output::Dial { to, address } => transport.dial(&to, address),
+            Output::Redial { to, address } => transport.redial(&to, address),
+            Output::DialMissing { to, address } => transport.dial_missing(&to, address),
+            Output::ProbePort { of, address, probe } => transport.probe_port(of, address, probe),
+            Output::AskSeed { number } => lock(&self.asked).wake(number),
+            Output::SeenAt { by, address } => {
+                lines.push(move || self.note_seen_at(&by, address));
+            }
+            Output::ClockDiffers { node, by, is_ahead } => {
+                lines.push(move || log::wrong_clock(&self.node_id, &node, by, is_ahead));
+            }
+            Output::OldState(age) => lines.push(move || log::old_state(&self.node_id, age)),
+            Output::Orders(news) => lines.push(move || log::orders(&self.node_id, &news)),
+            Output::OpenStream { to, stream } => transport.open_stream(&to, stream),
+            Output::Frame { stream, bytes } => transport.send_frame(stream, bytes),
+            Output::Finish { stream } => transport.finish(stream),
+            Output::Reset { stream } => transport.reset(stream),
+            Output::Close { peer, code, reason } => transport.close(&peer, code, reason),
+            Output::Release { peer } => transport.release(&peer),
+            Output::Probed { peer, probe, took, outcome } => {
+                if outcome == ProbeOutcome::Reached {
+                    let peer = peer.clone();
+                    lines.push(move || self.note_unreachable(&peer));
+                }
+                // Only the global level: `enabled!` would call subscribers under the lock.
+                if LevelFilter::current() >= LevelFilter::DEBUG {
+                    let zone = core.protocol.node(&peer).and_then(|node| node.zone);
+                    lines.push(move || {
+                        log::probe(&self.node_id, &peer, zone.as_deref(), probe, took, outcome);
+                    });
+                }
+            }
+            Output::Event(event) => {
+                let logged = event.clone();
+                lines.push(move || log::event(&self.node_id, &logged));
+                driver.subscribers.publish(event);
+            }
+            Output::Apply(delivery) => {
+                // Woken under the lock, the thread could preempt this one and then wait for it.
+                if let Some(worker) = driver.providers.apply(delivery) {
+                    lines.push_first(move || worker.wake());
+                }
+            }
+            Output::Change(change) => {
+                self.turn.note_change();
+                driver.publish_change(&change);
+                if let Some(record) = operator_writes::written(&core.protocol, &change)
+                    && let Some(worker) = driver.providers.apply(record.into())
+                {
+                    lines.push_first(move || worker.wake());
+                }
+            }
+            Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
+            Output::NodeFailed(node) => driver.providers.node_failed(&node),
+            Output::Forgotten(node) => lines.push(move || {
+                lock(&self.history).remove(&node);
+            }),
+            Output::AskProviders => driver.providers.ask(),
+            Output::Confirmed { ticket, holders } => {
+                if let Some(waiting) = core.tickets.remove(&ticket) {
+                    let _ = waiting.send(holders); // the caller may be gone
+                }
+            }
+            Output::Synced { peers } => self.finish_sync(driver, peers),
+            // If the queue is full, the next announcement brings the list again.
+            Output::List { from, list } => {
+                let _ = self.lists.try_send((from, list));
+            }
+            Output::LeaveSpread => {
+                self.leave_spread.send_replace(true);
+            }
+        }
+    }
+}

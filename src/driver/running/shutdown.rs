@@ -1,0 +1,74 @@
+//! Closes a run's transport and tasks: after a leave, as in a crash, or for a new process.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use tokio::time::timeout;
+
+use super::Running;
+use crate::{proto::Protocol, util::sync::lock, wire::CloseCode};
+
+/// Time limit for the leave to be acknowledged. The core gives up earlier by itself.
+const LEAVE_MAX: Duration = Duration::from_millis(2_500);
+
+impl Running {
+    /// Spreads the leave, then closes every connection.
+    pub(in crate::driver) async fn leave(&self) {
+        let mut spread = self.leave_spread.subscribe();
+        if self.step(Protocol::leave).is_none() {
+            return;
+        }
+        if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread)).await.is_err() {
+            tracing::warn!(
+                target: "phalanx::driver::running",
+                advice = "check the network if this happens at every stop",
+                "no peer acknowledged the leave; peers will detect it as a failure"
+            );
+        }
+        if self.read(Protocol::oldest_to_sign).flatten().is_some() {
+            tracing::warn!(
+                target: "phalanx::driver::running",
+                advice = "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
+                "stopping with records that the key has not signed"
+            );
+        }
+        if let Some(transport) = self.transport() {
+            transport.shutdown(CloseCode::LEFT, "left").await;
+        }
+    }
+
+    /// Closes the socket, aborts the tasks and wakes all waiters. Without a prior `leave`, peers see a crash.
+    pub(in crate::driver) fn kill(&self) {
+        // First, so that `RuntimeGuard` does not mistake this for a runtime shutdown.
+        let tasks = lock(&self.tasks).take();
+        let core = self.core.lock().take();
+        for task in tasks.into_iter().flatten() {
+            task.abort();
+        }
+        if let Some(core) = core {
+            core.transport.halt(); // a task may still hold it
+            if let Some(driver) = self.driver() {
+                driver.remember_records(&core.protocol);
+            }
+            drop(core); // outside the lock: freeing a large store is slow
+        }
+    }
+
+    /// Yields the node to another process. State stays readable, but nothing is sent or received. If the socket stays
+    /// open, it answers echoes as a stranger, so that peers admit the successor.
+    #[cfg(unix)]
+    pub(in crate::driver) fn retire(&self, frees_port: bool) {
+        self.has_retired.store(true, Relaxed);
+        for task in lock(&self.tasks).take().into_iter().flatten() {
+            task.abort();
+        }
+        if let Some(transport) = self.transport()
+            && frees_port
+        {
+            transport.halt();
+        }
+    }
+
+    pub(in crate::driver) fn has_retired(&self) -> bool {
+        self.has_retired.load(Relaxed)
+    }
+}

@@ -1,0 +1,70 @@
+//! Runs the core's timers, and notices a runtime that stalls or shuts down.
+
+use std::{
+    future::poll_fn,
+    sync::Weak,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use super::{Core, Running};
+use crate::{
+    Status,
+    proto::{Now, Protocol},
+    util::sync::lock,
+};
+
+/// A node whose timer is this late does not run. By default its peers declare it dead after that time.
+const STALLED: Duration = Duration::from_secs(3);
+
+/// Ends the run when the runtime drops the timer task, even unpolled. A stop or kill ends the run itself.
+pub(super) struct RuntimeGuard(pub(super) Weak<Running>);
+
+impl Drop for RuntimeGuard {
+    fn drop(&mut self) {
+        let Some(run) = self.0.upgrade() else { return };
+        let was_killed = lock(&run.tasks).is_none();
+        if was_killed {
+            return;
+        }
+        let Some(driver) = run.driver() else { return };
+        if driver.status() != Status::Stopping {
+            run.note_peers();
+            driver.end(run.run_id);
+        }
+    }
+}
+
+/// The timer task.
+pub(super) async fn run_timer(guard: RuntimeGuard) {
+    while let Some(run) = guard.0.upgrade() {
+        let has_rung = poll_fn(|cx| run.poll_alarm(cx)).await;
+        if !has_rung {
+            return;
+        }
+        run.step_if(|_| true, Core::run_timers);
+    }
+}
+
+impl Running {
+    /// Whether the runtime has stopped running the node's tasks.
+    pub(in crate::driver) fn is_stalled(&self) -> bool {
+        let due = self.read(Protocol::poll_timeout).flatten();
+        due.is_some_and(|due| self.clock.now().time.since(due) > STALLED)
+    }
+
+    /// Polls the timer. Yields `true` when it rings, and `false` once the run has ended.
+    fn poll_alarm(&self, cx: &mut Context<'_>) -> Poll<bool> {
+        let mut slot = self.core.lock();
+        let Some(core) = slot.as_mut() else { return Poll::Ready(false) };
+        ready!(core.alarm.as_mut().poll(cx));
+        core.armed = None;
+        Poll::Ready(true)
+    }
+}
+
+impl Core {
+    fn run_timers(&mut self, now: Now) {
+        self.protocol.handle_timeout_on(&|peer| self.transport.path(peer), now);
+    }
+}
