@@ -1,0 +1,114 @@
+//! The changes of a table, as its logic collects them and as subscribers receive them.
+
+use std::{
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures_core::Stream;
+
+use crate::{
+    driver::{Listening, Publishable},
+    map::views::Views,
+    util::sync::DeferredLogs,
+};
+
+/// A change in a table, as delivered by [`changes`](crate::lb::HealthTable::changes).
+///
+/// # Examples
+/// ```
+/// use phalanx::lb::{Change, Health, HealthTable};
+/// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+/// let table = HealthTable::attach(cluster)?;
+/// table.on_change(|change| match change {
+///     Change::Changed { key, new: Some(view), .. } => println!("{key} is {:?}: {}", view.status, view.reason),
+///     Change::Changed { key, new: None, .. } => println!("nobody says anything of {key} any more"),
+///     Change::Lagged { missed } => println!("{missed} changes were missed; look at the whole table"),
+///     _ => {}
+/// });
+/// table.report("web-1", Health::healthy())?; // "web-1 is Healthy: 0 of 1 say it is unhealthy"
+/// # Ok(())
+/// # }
+/// # example(&phalanx::Cluster::new(phalanx::Config::default())?)?;
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change<V> {
+    /// The view under a key changed.
+    Changed {
+        /// The key: a target's name, or a counter's.
+        key: String,
+        /// The previous view; `None` if the key is new.
+        old: Option<Arc<V>>,
+        /// The current view; `None` if the key was removed.
+        new: Option<Arc<V>>,
+    },
+    /// The reader was too slow, and changes were dropped. The table itself is up to date.
+    Lagged {
+        /// The number of dropped changes.
+        missed: u64,
+    },
+}
+
+impl<V: Clone + Send + Sync + 'static> Publishable for Change<V> {
+    fn lagged(missed: u64) -> Self {
+        Self::Lagged { missed }
+    }
+}
+
+/// A stream of a table's changes. Ends when the table's last handle is dropped.
+#[must_use = "a stream that is not polled does nothing"]
+pub struct ChangeStream<V: Clone + Send + Sync + 'static>(pub(in crate::lb) Listening<Change<V>>);
+
+impl<V: Clone + Send + Sync + 'static> Stream for ChangeStream<V> {
+    type Item = Change<V>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Change<V>>> {
+        Pin::new(&mut self.0).poll_next(cx)
+    }
+}
+
+impl<V: Clone + Send + Sync + 'static> fmt::Debug for ChangeStream<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChangeStream").finish_non_exhaustive()
+    }
+}
+
+/// The changes made during one call; only collected if there are subscribers.
+pub(crate) struct Changes<V> {
+    wanted: bool,
+    pub(super) all: Vec<Change<V>>,
+    pub(in crate::lb) lines: DeferredLogs<'static>,
+}
+
+impl<V> Changes<V> {
+    pub(crate) fn new(wanted: bool) -> Self {
+        Self { wanted, all: Vec::new(), lines: DeferredLogs::default() }
+    }
+
+    pub(in crate::lb) fn wanted(&self) -> bool {
+        self.wanted
+    }
+
+    pub(in crate::lb) fn push(&mut self, key: &str, old: Option<Arc<V>>, new: Option<Arc<V>>) {
+        if self.wanted {
+            self.all.push(Change::Changed { key: key.into(), old, new });
+        }
+    }
+
+    /// Replaces a key's view and records that, unless the view is unchanged.
+    pub(in crate::lb) fn show(&mut self, views: &Views<V>, key: &Arc<str>, new: Option<V>)
+    where
+        V: PartialEq,
+    {
+        let old = views.get(key);
+        if old.as_deref() != new.as_ref() {
+            let new = new.map(Arc::new);
+            views.set(key, new.as_ref());
+            self.push(key, old, new);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Performs a table's pending writes, and queues those again that the core refuses.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::{Shared, logic::TableLogic};
+use crate::{
+    Error,
+    types::error::OneLine,
+    util::sync::{lock, read, write},
+};
+
+/// The result of one batch of writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Flush {
+    /// No write is pending any more.
+    Whole,
+    /// Further writes are pending.
+    More,
+    /// The core has refused some writes, which are pending again.
+    Refused,
+}
+
+impl<H: TableLogic> Shared<H> {
+    /// Performs the next batch of pending writes.
+    pub(super) fn flush(&self) -> Flush {
+        let _turn = lock(&self.turn);
+        if self.link.is_closed() {
+            return Flush::Whole; // another table may be there by now
+        }
+        let writes = write(&self.logic).take_writes(self.link.now());
+        let mut refused = Vec::new();
+        let mut fault = None;
+        if let Some(driver) = self.link.driver() {
+            driver.command(|protocol, now| {
+                for write in writes.iter().filter(|write| driver.switch_off(&write.state_type).is_none()) {
+                    let of = &write.state_type;
+                    let key = write.key.as_str();
+                    let written = match (write.value.clone(), write.version) {
+                        (Some(value), None) => {
+                            protocol.broadcast(of, key, value, write.options, now).map(Some)
+                        }
+                        (Some(value), Some(at)) => {
+                            protocol.write_at((of, key), (at, value), write.options, now)
+                        }
+                        (None, _) => Ok(protocol.remove(of, key, now)),
+                    };
+                    match written {
+                        Err(Error::Overloaded { .. }) => refused.push(write),
+                        Err(error @ Error::TooManyTypes { .. }) => {
+                            refused.push(write);
+                            fault = Some(error);
+                        }
+                        // An operator's node repairs the entry.
+                        Ok(_) | Err(Error::Forbidden { .. }) => {}
+                        Err(error) => debug_assert!(false, "{of}/{key:?} was checked: {error}"),
+                    }
+                }
+            });
+        }
+        if refused.is_empty() {
+            return if read(&self.logic).has_writes() { Flush::More } else { Flush::Whole };
+        }
+        let mut logic = write(&self.logic);
+        for write in refused {
+            logic.retry(write);
+        }
+        drop(logic);
+        if let Some(error) = fault {
+            self.warn_once(&error);
+        }
+        Flush::Refused
+    }
+
+    fn warn_once(&self, error: &Error) {
+        let had_warned = self.has_warned.swap(true, SeqCst);
+        if !had_warned {
+            tracing::warn!(
+                target: "phalanx::lb::table",
+                error = %OneLine(error),
+                advice = "if all 256 types are taken, use fewer, and restart all nodes together",
+                "a table's records cannot be shared"
+            );
+        }
+    }
+}
