@@ -8,10 +8,15 @@ mod faults;
 mod file;
 mod keys;
 mod load;
+mod millis;
 mod misplaced;
+mod profile;
 mod seeds_file;
 mod suggestions;
 mod syntax;
+#[cfg(test)]
+mod tests;
+mod tls;
 mod tls_options;
 
 use std::{
@@ -35,12 +40,8 @@ pub(crate) use self::{
     file::read_bounded,
     seeds_file::{SEEDS_FILE_LEN_MAX, seeds_in},
 };
-pub use self::{changes::Updated, tls_options::TlsOptions};
-use crate::{
-    Identity, Roles,
-    identity::{FilePaths, Policy},
-    util::shown,
-};
+pub use self::{changes::Updated, profile::Profile, tls::TlsConfig, tls_options::TlsOptions};
+use crate::{Identity, Roles, util::shown};
 
 /// The settings of a node.
 ///
@@ -350,66 +351,7 @@ impl fmt::Debug for Config {
     }
 }
 
-/// Timing presets of a [`Config`] for a kind of network.
-///
-/// | | local | lan | wan |
-/// |---|---|---|---|
-/// | `gossip-interval-ms` | 100 | 200 | 500 |
-/// | `gossip-fanout` | 2 | 2 | 3 |
-/// | `push-pull-interval-ms` | 10,000 | 10,000 | 30,000 |
-/// | `ping-interval-ms` | 500 | 1,000 | 2,000 |
-/// | `ping-timeout-ms` | 200 | 500 | 1,000 |
-/// | `suspicion-mult` | 3 | 3 | 4 |
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum Profile {
-    /// One host or one rack: round trips far below a millisecond, hardly a packet lost.
-    Local,
-    /// One data centre or several: round trips of some milliseconds within a zone, and up to 300 ms between zones.
-    #[default]
-    Lan,
-    /// Most nodes are far from most others, over links that are slow, lossy or costly.
-    Wan,
-}
-
-impl Profile {
-    fn put_into(self, config: &mut Config) {
-        let (gossip, fanout, push_pull, ping, timeout, mult) = match self {
-            Self::Local => (100, 2, 10_000, 500, 200, 3),
-            Self::Lan => (200, 2, 10_000, 1_000, 500, 3),
-            Self::Wan => (500, 3, 30_000, 2_000, 1_000, 4),
-        };
-        config.profile = self;
-        config.gossip_interval = Duration::from_millis(gossip);
-        config.gossip_fanout = fanout;
-        config.push_pull_interval = Duration::from_millis(push_pull);
-        config.ping_interval = Duration::from_millis(ping);
-        config.ping_timeout = Duration::from_millis(timeout);
-        config.suspicion_mult = mult;
-    }
-}
-
 impl Config {
-    /// The defaults, with the intervals of a profile.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    /// use phalanx::{Config, Profile};
-    ///
-    /// let config = Config::for_profile(Profile::Wan);
-    /// assert_eq!(config.ping_interval, Duration::from_secs(2));
-    /// assert_eq!(Config::from_toml("[cluster]\nprofile = 'wan'")?.ping_interval, config.ping_interval);
-    /// # Ok::<(), phalanx::Error>(())
-    /// ```
-    #[must_use]
-    pub fn for_profile(profile: Profile) -> Self {
-        let mut config = Self::default();
-        profile.put_into(&mut config);
-        config
-    }
-
     pub(crate) fn bound(&self) -> SocketAddr {
         SocketAddr::new(self.bind_address, self.bind_port)
     }
@@ -438,105 +380,6 @@ pub enum Sign {
     Claims,
     /// Every record of shared state as well.
     All,
-}
-
-/// A node's PEM files and TLS policy. `ca`, `cert` and `key` must be set together.
-///
-/// In a file: `tls.ca = "ca.pem"` under `[cluster]`, or a table `[cluster.tls]`.
-/// Its fields are final. In code, prefer [`TlsOptions`], which can gain settings.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
-#[expect(
-    clippy::exhaustive_structs,
-    reason = "programs write it as a literal; the contract lists its fields"
-)]
-pub struct TlsConfig {
-    /// The cluster's trust roots: one CA, or several while one replaces another. Default: none.
-    pub ca: Option<PathBuf>,
-
-    /// The node's certificate and any intermediate ones, its own first. Default: none.
-    pub cert: Option<PathBuf>,
-
-    /// The certificate's private key, readable to its owner only. Default: none.
-    pub key: Option<PathBuf>,
-
-    /// Certificate revocation lists. Default: none, which trusts every unexpired certificate of the CA.
-    ///
-    /// The file is read at the start, and updated by [`watch`](Self::watch) or
-    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity). A newer list given to any node spreads to all.
-    /// Only a node with a [`state_dir`](Config::state_dir) saves such a list. Any other restarts with this file, until a peer
-    /// sends the list again. A list may have 16 MiB.
-    pub crl: Option<PathBuf>,
-
-    /// Whether peers are refused whose authority has no revocation list here. Default: `false`, which trusts
-    /// every unexpired certificate of such an authority.
-    ///
-    /// If set, a node does not start without a list. An overdue list still applies and causes a warning, because
-    /// refusing all peers would bring the cluster down whenever the authority is late.
-    pub crl_required: bool,
-
-    /// Whether nodes may share one certificate that names the cluster but no node. Default: `false`.
-    ///
-    /// With it, whoever holds the shared key can claim any id that no other certificate names: switch it on
-    /// only where nodes cannot be given certificates of their own, and on all nodes at once.
-    pub shared_certificate: bool,
-
-    /// Whether to reload the files when their contents change. Default: `false`. Needs `ca`, `cert` and `key`.
-    ///
-    /// The files are checked together. If they do not match, are not valid now, or name another node, the current
-    /// identity stays in use, and [`EventKind::IdentityReloadFailed`](crate::EventKind::IdentityReloadFailed) says why.
-    pub watch: bool,
-
-    /// The time between checks of watched files. Unit: whole milliseconds, 100 to a day. Default: 10,000 ms.
-    ///
-    /// A check reads a few kilobytes. The value rarely matters: certificates are renewed well before they expire, and
-    /// revocation lists also arrive from peers.
-    #[serde(rename = "watch-interval-ms", with = "millis")]
-    pub watch_interval: Duration,
-}
-
-impl fmt::Debug for TlsConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { ca, cert, key, crl, crl_required, shared_certificate, watch, watch_interval } = self;
-        let path = |path: &Option<PathBuf>| path.as_deref().map(shown::path); // the value may be a pasted key
-        f.debug_struct("TlsConfig")
-            .field("ca", &path(ca))
-            .field("cert", &path(cert))
-            .field("key", &path(key))
-            .field("crl", &path(crl))
-            .field("crl_required", crl_required)
-            .field("shared_certificate", shared_certificate)
-            .field("watch", watch)
-            .field("watch_interval", watch_interval)
-            .finish()
-    }
-}
-
-impl Default for TlsConfig {
-    fn default() -> Self {
-        Self {
-            ca: None,
-            cert: None,
-            key: None,
-            crl: None,
-            crl_required: false,
-            shared_certificate: false,
-            watch: false,
-            watch_interval: Duration::from_secs(10),
-        }
-    }
-}
-
-impl TlsConfig {
-    /// The identity's files, if all three required ones are set.
-    pub(crate) fn files(&self) -> Option<FilePaths> {
-        let Self { ca, cert, key, crl, .. } = self.clone();
-        Some(FilePaths { ca: ca?, cert: cert?, key: key?, crl })
-    }
-
-    pub(crate) fn policy(&self) -> Policy {
-        Policy { shared_certificate: self.shared_certificate, crl_required: self.crl_required }
-    }
 }
 
 impl Default for Config {
@@ -589,83 +432,3 @@ impl Default for Config {
 
 /// The `node-id` that selects the certificate's id.
 const AUTO: &str = "auto";
-
-/// Serialises an interval as whole milliseconds.
-mod millis {
-    use std::time::Duration;
-
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(interval: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        // TOML and JSON readers take 64 bits; longer is refused by `check` anyway.
-        serializer.serialize_u64(u64::try_from(interval.as_millis()).unwrap_or(i64::MAX.unsigned_abs()))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        u64::deserialize(deserializer).map(Duration::from_millis)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Debug, Serialize, Deserialize)]
-    struct File {
-        cluster: Config,
-    }
-
-    /// The documented default of every key.
-    const DEFAULTS: &str = r#"{
-        "enabled": false, "node-id": "auto", "bind-address": "0.0.0.0", "bind-port": 7946, "seeds": [],
-        "profile": "lan", "seeds-file": null, "state-dir": null, "persist-state": false,
-        "gossip-interval-ms": 200, "gossip-fanout": 2, "push-pull-interval-ms": 10000, "max-batch-size": 100,
-        "zone": null, "ping-interval-ms": 1000, "ping-timeout-ms": 500, "ping-req-count": 3,
-        "suspicion-mult": 3, "fast-detection": false, "port-probes": true,
-        "sync-health": true, "sync-circuit-breaker": true, "sync-drain": true,
-        "sync-conntrack": true, "sign": "claims", "sign-types": [], "roles": "off", "guard-types": [],
-        "advertise-address": null, "tags": {},
-        "tls": {"ca": null, "cert": null, "key": null, "crl": null, "crl-required": false,
-            "shared-certificate": false, "watch": false, "watch-interval-ms": 10000},
-        "dead-node-reclaim-ms": 86400000, "tombstone-ttl-ms": 86400000, "max-connections": 512,
-        "kept-connections": 16
-    }"#;
-
-    #[test]
-    fn the_defaults_are_those_of_the_contract() {
-        let contract: serde_json::Value = serde_json::from_str(DEFAULTS).unwrap();
-        assert_eq!(serde_json::to_value(Config::default()).unwrap(), contract);
-    }
-
-    #[test]
-    fn the_defaults_are_free_of_faults() {
-        assert_eq!(Config::default().faults(), []);
-    }
-
-    #[test]
-    fn a_config_survives_toml_and_json() {
-        let mut config = Config { enabled: true, ..Config::default() };
-        config.node_id = "lb-1".into();
-        config.bind_address = "::1".parse().unwrap();
-        config.seeds = vec!["a:1".into(), "[::1]:2".into()];
-        config.zone = Some("fra".into());
-        config.tags = BTreeMap::from([("rack".into(), "r, 1 = \"x\"".into())]);
-        config.tls.key = Some("/etc/key.pem".into());
-        config.gossip_interval = Duration::from_millis(77);
-        let json = serde_json::to_value(&config).unwrap();
-
-        let from_json: Config = serde_json::from_value(json.clone()).unwrap();
-        assert_eq!(serde_json::to_value(from_json).unwrap(), json);
-        let text = toml::to_string(&File { cluster: config }).unwrap();
-        let from_toml = Config::from_toml(&text).unwrap();
-        assert_eq!(serde_json::to_value(from_toml).unwrap(), json);
-        let from_serde: File = toml::from_str(&text).unwrap();
-        assert_eq!(serde_json::to_value(from_serde.cluster).unwrap(), json);
-    }
-
-    #[test]
-    fn serde_refuses_unknown_fields() {
-        let error = serde_json::from_str::<Config>(r#"{"bind-prot": 1}"#).unwrap_err().to_string();
-        assert!(error.contains("bind-prot"), "{error}");
-    }
-}
