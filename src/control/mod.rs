@@ -53,7 +53,7 @@ use self::{
 pub use self::{
     messages::{json, protocol},
     server::socket::ControlSocket,
-    sources::{SourceFollower, SourceSeat},
+    sources::{SourceCandidate, SourceCandidate as SourceSeat, SourceFollower},
 };
 use crate::{
     Cluster, ClusterView, Error, NodeStatus,

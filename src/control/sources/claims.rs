@@ -40,15 +40,15 @@ struct SourceRecord {
 }
 
 /// This node's part in the election of a source's writer.
-pub struct SourceSeat {
+pub struct SourceCandidate {
     service: Service,
     name: String,
     claimed_at: Option<Instant>,
     shared: Option<(SourceRecord, Instant)>,
 }
 
-impl SourceSeat {
-    /// Creates a seat that has claimed nothing.
+impl SourceCandidate {
+    /// Creates a candidate that has claimed nothing.
     #[must_use]
     pub fn new(service: &Service, name: &str) -> Self {
         Self { service: service.clone(), name: name.into(), claimed_at: None, shared: None }

@@ -6,7 +6,7 @@ mod claims;
 mod follower;
 
 pub(super) use self::claims::{list, running, troubles, without_grant};
-pub use self::{claims::SourceSeat, follower::SourceFollower};
+pub use self::{claims::SourceCandidate, follower::SourceFollower};
 use crate::lb::Order;
 
 /// The author of a source's orders is this text and its name. No user's name has a space.

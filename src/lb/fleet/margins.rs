@@ -8,7 +8,7 @@ use super::Fleet;
 use super::all_records::{BalancerRecords, MemberRecord};
 use super::own_record::BalancerRecord;
 use super::peer_queries::{FLOOR, MARGINS, SERVERS};
-use crate::lb::steering::{BackendCounts, SeatState, Taken, pools_of};
+use crate::lb::steering::{BackendCounts, StateInPool, Taken, pools_of};
 use crate::lb::{BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
 use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus};
 
@@ -80,7 +80,7 @@ impl FloorAnswers {
 }
 
 /// The listed backends of each pool that an order affects, and whether it takes each of them.
-type ListedPools = BTreeMap<String, BTreeMap<String, (SeatState, bool)>>;
+type ListedPools = BTreeMap<String, BTreeMap<String, (StateInPool, bool)>>;
 
 impl Fleet {
     /// The tightest margin of each pool after an order, and the live nodes whose answer is missing.
@@ -217,13 +217,13 @@ impl Fleet {
             for pool in pools_of(&listing.entry) {
                 let Some(members) = listed.get_mut(pool) else { continue };
                 let state = if listing.is_off() || drains.contains_key(name) {
-                    SeatState::Ordered
+                    StateInPool::Ordered
                 } else if self.0.shown.steered.get(name).is_some_and(|steered| steered.awaits_check) {
-                    SeatState::Idle
+                    StateInPool::Idle
                 } else {
-                    SeatState::Working
+                    StateInPool::Working
                 };
-                let is_taken = state != SeatState::Ordered && losses.contains(&(pool.into(), name.into()));
+                let is_taken = state != StateInPool::Ordered && losses.contains(&(pool.into(), name.into()));
                 members.insert(name.into(), (state, is_taken));
             }
             None::<()>
@@ -260,8 +260,8 @@ impl BalancerRecord {
             let mut all = exceptions.unlisted.get(pool).copied().unwrap_or_default();
             let mut taken = BackendCounts::default();
             for (name, (state, is_taken)) in members {
-                let is_idle = *state == SeatState::Working && idle.is_some_and(|idle| idle.contains(name));
-                let state = if is_idle { SeatState::Idle } else { *state };
+                let is_idle = *state == StateInPool::Working && idle.is_some_and(|idle| idle.contains(name));
+                let state = if is_idle { StateInPool::Idle } else { *state };
                 all.count(state, 1);
                 if *is_taken {
                     taken.count(state, 1);

@@ -193,7 +193,7 @@ struct Inner {
     local: SteeringRules,
     memory: Option<Arc<MemoryFile>>,
     on_demand: OnDemand,
-    unused: Mutex<unused::UnusedSeats>,
+    unused: Mutex<unused::UnusedBackends>,
     names: OnceLock<Names>,
     resolver: Mutex<HostResolver>,
     #[cfg(unix)]

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Fleet, gate::Exclusion};
 use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
-use crate::lb::steering::{BackendCounts, SeatState, Steering};
+use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
 use crate::{Cluster, NodeInfo, Options, SyncableState, Value, types::built_in::BuiltIn, util::clock};
 
@@ -74,13 +74,13 @@ impl Exceptions {
             return None;
         }
         let mut found = Self::default();
-        for (name, seats) in steering.exceptions() {
-            for seat in seats {
-                if !seat.is_listed || seat.state == SeatState::Backup {
+        for (name, pool_entries) in steering.exceptions() {
+            for pool_entry in pool_entries {
+                if !pool_entry.is_listed || pool_entry.state == StateInPool::Backup {
                     found.special.insert(name.to_string());
                 }
-                if seat.is_listed && seat.state != SeatState::Working {
-                    found.idle.entry(seat.pool.clone()).or_default().insert(name.to_string());
+                if pool_entry.is_listed && pool_entry.state != StateInPool::Working {
+                    found.idle.entry(pool_entry.pool.clone()).or_default().insert(name.to_string());
                 }
             }
         }

@@ -4,33 +4,33 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Fleet, Inner, gate::Exclusion};
 use crate::lb::external::{BalancerView, Unused, UnusedCause};
-use crate::lb::steering::{Fact, SeatState};
+use crate::lb::steering::{Fact, StateInPool};
 use crate::util::sync::lock;
 
 /// The pools in which each backend is unused, as the steering knows them.
-pub(super) type UnusedSeats = BTreeMap<Arc<str>, Vec<(String, SeatState)>>;
+pub(super) type UnusedBackends = BTreeMap<Arc<str>, Vec<(String, StateInPool)>>;
 
 impl Inner {
     pub(super) fn note_unused(&self) {
         let mut known = lock(&self.unused);
-        let mut seats = UnusedSeats::new();
+        let mut by_backend = UnusedBackends::new();
         for (name, reasons) in self.drains.locals().each(|view| view.unused.clone()).into_values().flatten() {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
                     // The balancer follows in order, so it uses this backend before it obeys a later order.
                     UnusedCause::Pending => continue,
-                    UnusedCause::Backup => SeatState::Backup,
-                    UnusedCause::Failing | UnusedCause::SetAside => SeatState::Idle,
+                    UnusedCause::Backup => StateInPool::Backup,
+                    UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
                 };
-                seats.entry(name.as_str().into()).or_default().push((pool, state));
+                by_backend.entry(name.as_str().into()).or_default().push((pool, state));
             }
         }
-        if seats == *known {
+        if by_backend == *known {
             return;
         }
         // The losses first, so that no held order takes room that is gone.
-        let changed = seats.iter().filter(|(name, pools)| known.get(*name) != Some(pools));
-        let returned = known.keys().filter(|name| !seats.contains_key(*name));
+        let changed = by_backend.iter().filter(|(name, pools)| known.get(*name) != Some(pools));
+        let returned = known.keys().filter(|name| !by_backend.contains_key(*name));
         self.steering.act(|steering, now, changes| {
             for (name, pools) in changed {
                 steering.learn(name, Fact::Unused(pools.clone()), now, changes);
@@ -39,7 +39,7 @@ impl Inner {
                 steering.learn(name, Fact::Unused(Vec::new()), now, changes);
             }
         });
-        *known = seats;
+        *known = by_backend;
     }
 }
 

@@ -233,7 +233,7 @@ impl FleetViews {
         if fails_open != failed_open_before {
             self.steering.look(|_| {
                 for name in self.rosters.backends() {
-                    self.seat(&name, &self.steered.get(&name).unwrap_or_default());
+                    self.update_rosters(&name, &self.steered.get(&name).unwrap_or_default());
                 }
             });
             for name in self.gate.all(Exclusion::Health) {
@@ -274,7 +274,7 @@ impl FleetViews {
             grounds.into_iter().filter(|(_, applies)| *applies && !self.observes).map(|(ground, _)| ground),
         );
         // Before the hold ends, because the drain may then be confirmed.
-        self.seat(name, steered);
+        self.update_rosters(name, steered);
         self.locals.set_hold(name, steered.drain_hold.clone());
         self.publish(name);
     }
@@ -284,7 +284,7 @@ impl FleetViews {
     }
 
     /// Brings a backend up to date in the program's pools. Call it under the steering's lock.
-    fn seat(&self, name: &Arc<str>, steered: &Steered) {
+    fn update_rosters(&self, name: &Arc<str>, steered: &Steered) {
         self.rosters.update(name, steered.entry.as_ref(), |pool| self.standing(name, steered, pool));
     }
 

@@ -43,7 +43,7 @@ pub(super) enum PickScope {
 pub(in crate::lb) struct Rosters {
     by_pool: RwLock<BTreeMap<Arc<str>, Arc<PoolRoster>>>,
     /// The pools in whose rosters each backend stands.
-    seats: Mutex<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
+    pools_by_backend: Mutex<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
     new_host: Arc<Notify>,
 }
 
@@ -57,7 +57,7 @@ impl Rosters {
     }
 
     pub(in crate::lb) fn backends(&self) -> Vec<Arc<str>> {
-        lock(&self.seats).keys().cloned().collect()
+        lock(&self.pools_by_backend).keys().cloned().collect()
     }
 
     /// The names of the ready backends that get only trials.
@@ -74,9 +74,9 @@ impl Rosters {
     }
 
     pub(in crate::lb) fn add(&self, roster: &Arc<PoolRoster>) {
-        let mut seats = lock(&self.seats);
+        let mut pools_by_backend = lock(&self.pools_by_backend);
         for name in roster.names() {
-            seats.entry(name).or_default().push(Arc::clone(roster.name()));
+            pools_by_backend.entry(name).or_default().push(Arc::clone(roster.name()));
         }
         write(&self.by_pool).insert(Arc::clone(roster.name()), Arc::clone(roster));
         self.new_host.notify_one();
@@ -104,13 +104,13 @@ impl Rosters {
         entry: Option<&Arc<Backend>>,
         standing: impl Fn(&str) -> PoolStanding,
     ) {
-        let mut seats = lock(&self.seats);
-        let before = seats.remove(name).unwrap_or_default();
+        let mut pools_by_backend = lock(&self.pools_by_backend);
+        let before = pools_by_backend.remove(name).unwrap_or_default();
         let listed = entry.into_iter().flat_map(|entry| pools_of(entry));
         let pools: BTreeSet<&str> = before.iter().map(|pool| &**pool).chain(listed).collect();
         for roster in pools.into_iter().filter_map(|pool| self.get(pool)) {
             if roster.update(name, entry, standing(roster.name())) {
-                seats.entry(Arc::clone(name)).or_default().push(Arc::clone(roster.name()));
+                pools_by_backend.entry(Arc::clone(name)).or_default().push(Arc::clone(roster.name()));
             }
             if roster.awaits_lookup() {
                 self.new_host.notify_one();
@@ -132,7 +132,7 @@ pub(in crate::lb) struct RosterTerms {
 pub(in crate::lb) struct PoolRoster {
     terms: RosterTerms,
     /// Locked while the snapshot is replaced.
-    members: Mutex<BTreeMap<Arc<str>, Seat>>,
+    members: Mutex<BTreeMap<Arc<str>, RosterMember>>,
     snapshot: ArcSwap<Snapshot>,
 }
 
@@ -146,7 +146,7 @@ struct Facts {
     awaits_lookup: bool,
 }
 
-struct Seat {
+struct RosterMember {
     facts: Facts,
     slot: Option<Arc<Slot>>,
     /// Shared by all its slots until an order takes it out.
@@ -218,12 +218,12 @@ impl PoolRoster {
 
     /// A member's entry.
     pub(super) fn entry(&self, name: &str) -> Option<Arc<Backend>> {
-        lock(&self.members).get(name).map(|seat| Arc::clone(&seat.facts.entry))
+        lock(&self.members).get(name).map(|member| Arc::clone(&member.facts.entry))
     }
 
     pub(in crate::lb) fn with_host_names(&self) -> Vec<Arc<str>> {
         let members = lock(&self.members);
-        let hosts = members.iter().filter(|(_, seat)| has_host_name(&seat.facts.entry));
+        let hosts = members.iter().filter(|(_, member)| has_host_name(&member.facts.entry));
         hosts.map(|(name, _)| Arc::clone(name)).collect()
     }
 
@@ -243,7 +243,7 @@ impl PoolRoster {
         standing: PoolStanding,
     ) -> bool {
         let mut members = lock(&self.members);
-        let old = members.get(name).map(|seat| &seat.facts);
+        let old = members.get(name).map(|member| &member.facts);
         let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.terms.name));
         let facts = entry.map(|entry| Facts::new(entry, standing, old));
         self.replace(&mut members, name, facts);
@@ -253,25 +253,25 @@ impl PoolRoster {
     /// Notes the result of a lookup, unless the backend has another address than `listed` by now.
     pub(in crate::lb) fn resolve(&self, name: &Arc<str>, listed: Option<&str>, found: Option<SocketAddr>) {
         let mut members = lock(&self.members);
-        let old = members.get(name).map(|seat| &seat.facts);
+        let old = members.get(name).map(|member| &member.facts);
         if let Some(old) = old.filter(|old| old.entry.address.as_deref() == listed) {
             let facts = Facts { address: found.or(old.address), awaits_lookup: false, ..old.clone() };
             self.replace(&mut members, name, Some(facts));
         }
     }
 
-    fn replace(&self, members: &mut BTreeMap<Arc<str>, Seat>, name: &Arc<str>, facts: Option<Facts>) {
-        if members.get(name).map(|seat| &seat.facts) == facts.as_ref() {
+    fn replace(&self, members: &mut BTreeMap<Arc<str>, RosterMember>, name: &Arc<str>, facts: Option<Facts>) {
+        if members.get(name).map(|member| &member.facts) == facts.as_ref() {
             return;
         }
         let mut snapshot = Snapshot::clone(&self.snapshot.load());
         let old = members.remove(name);
         if let Some(old) = &old {
-            self.unseat(&mut snapshot, old);
+            self.remove_from(&mut snapshot, old);
         }
         let is_ordered_out = facts.as_ref().is_none_or(Facts::is_ordered_out);
         if let Some(facts) = facts {
-            members.insert(Arc::clone(name), self.seat(&mut snapshot, name, facts, old.as_ref()));
+            members.insert(Arc::clone(name), self.add_to(&mut snapshot, name, facts, old.as_ref()));
         }
         self.snapshot.store(Arc::new(snapshot));
         let Some(old) = old else { return };
@@ -283,7 +283,13 @@ impl PoolRoster {
         }
     }
 
-    fn seat(&self, snapshot: &mut Snapshot, name: &str, facts: Facts, old: Option<&Seat>) -> Seat {
+    fn add_to(
+        &self,
+        snapshot: &mut Snapshot,
+        name: &str,
+        facts: Facts,
+        old: Option<&RosterMember>,
+    ) -> RosterMember {
         let old = old.filter(|old| !old.facts.is_ordered_out());
         let is_ordered_out = old.map(|old| old.is_ordered_out.clone()).unwrap_or_default();
         *facts.count_in(&mut snapshot.headcount) += 1;
@@ -300,7 +306,7 @@ impl PoolRoster {
         };
         let address = match facts.address {
             Some(address) if !sets.is_empty() => address,
-            _ => return Seat { facts, slot: None, is_ordered_out, places: Vec::new() },
+            _ => return RosterMember { facts, slot: None, is_ordered_out, places: Vec::new() },
         };
         let count = self.terms.locals.program.counter(name);
         let reporter = Arc::clone(&self.terms.reporter);
@@ -317,15 +323,15 @@ impl PoolRoster {
         for set in sets {
             places.push((*set, snapshot.sets[*set as usize].insert(&slot)));
         }
-        Seat { facts, slot: Some(slot), is_ordered_out, places }
+        RosterMember { facts, slot: Some(slot), is_ordered_out, places }
     }
 
-    fn unseat(&self, snapshot: &mut Snapshot, seat: &Seat) {
-        *seat.facts.count_in(&mut snapshot.headcount) -= 1;
-        snapshot.awaited_lookups -= usize::from(seat.facts.awaits_lookup);
-        snapshot.zone_weight -= self.weight_in_zone(&seat.facts.entry);
-        let Some(slot) = &seat.slot else { return };
-        for (set, place) in &seat.places {
+    fn remove_from(&self, snapshot: &mut Snapshot, member: &RosterMember) {
+        *member.facts.count_in(&mut snapshot.headcount) -= 1;
+        snapshot.awaited_lookups -= usize::from(member.facts.awaits_lookup);
+        snapshot.zone_weight -= self.weight_in_zone(&member.facts.entry);
+        let Some(slot) = &member.slot else { return };
+        for (set, place) in &member.places {
             snapshot.sets[*set as usize].remove(*place, slot);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
-use super::floor::{Evidence, SeatState};
+use super::floor::{Evidence, StateInPool};
 use crate::NodeId;
 use crate::lb::{Backend, CircuitState, CircuitView, DrainView, Health, HealthStatus, HealthView};
 
@@ -19,7 +19,7 @@ pub(crate) enum Fact {
     /// An address outside the networks, if its host name resolves to no other.
     Resolved(Option<SocketAddr>),
     /// The pools in which a balancer of this node does not use it, although no order says so.
-    Unused(Vec<(String, SeatState)>),
+    Unused(Vec<(String, StateInPool)>),
 }
 
 /// A result of health checks or circuit breakers, for the fleet and at this node.

@@ -157,7 +157,7 @@ pub(crate) struct BackendCounts {
 
 /// A backend's part in a pool's [`BackendCounts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SeatState {
+pub(crate) enum StateInPool {
     /// The node would send it a request now, and its last check there has not failed.
     Working,
     /// It takes over once no other works.
@@ -169,11 +169,11 @@ pub(crate) enum SeatState {
 
 impl BackendCounts {
     /// Adds a backend with a `step` of 1, and removes it with -1.
-    pub(crate) fn count(&mut self, state: SeatState, step: isize) {
-        count(&mut self.size, state != SeatState::Backup, step);
-        count(&mut self.allowed, state != SeatState::Ordered, step);
-        count(&mut self.working, state == SeatState::Working, step);
-        count(&mut self.backups, state == SeatState::Backup, step);
+    pub(crate) fn count(&mut self, state: StateInPool, step: isize) {
+        count(&mut self.size, state != StateInPool::Backup, step);
+        count(&mut self.allowed, state != StateInPool::Ordered, step);
+        count(&mut self.working, state == StateInPool::Working, step);
+        count(&mut self.backups, state == StateInPool::Backup, step);
     }
 
     /// The backends that would work without those that are `taken`. HAProxy uses only one backup, unless told otherwise.

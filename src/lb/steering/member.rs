@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fact::{DrainOrder, Results};
 use super::{
-    floor::{Evidence, SeatState},
+    floor::{Evidence, StateInPool},
     pool::PoolEntry,
 };
 use crate::lb::network::{self, IpNetwork};
@@ -83,7 +83,7 @@ pub(super) struct PoolBackend {
     pub(super) resolved_outside: Option<SocketAddr>,
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
     pub(super) configured: SmallMap<(String, String), PoolMember>,
-    pub(super) unused: Vec<(String, SeatState)>,
+    pub(super) unused: Vec<(String, StateInPool)>,
     pub(super) health: Results,
     pub(super) pool_checks: SmallMap<String, Results>,
     pub(super) circuit: Results,
@@ -93,7 +93,7 @@ pub(super) struct PoolBackend {
     /// The pool whose floor holds an order.
     pub(super) held_by: Option<Box<str>>,
     /// The backend's current part in the counts of the pools.
-    pub(super) seats: Box<[PoolEntry]>,
+    pub(super) pool_entries: Box<[PoolEntry]>,
 }
 
 impl PoolBackend {
@@ -221,9 +221,9 @@ impl PoolBackend {
         own.find(|state| *state != PoolMember::Unchecked).map(|state| state == PoolMember::Passing)
     }
 
-    fn state_in(&self, pool: &str) -> SeatState {
+    fn state_in(&self, pool: &str) -> StateInPool {
         if !self.served(&self.obeyed).contains(pool) || self.obeyed.excludes() || self.is_ordered_in(pool) {
-            return SeatState::Ordered;
+            return StateInPool::Ordered;
         }
         if let Some((_, state)) = self.unused.iter().find(|(of, _)| of == pool) {
             return *state;
@@ -235,20 +235,20 @@ impl PoolBackend {
         let is_judged_elsewhere = self.obeyed.pools().next().is_none()
             && self.configured.values().any(|member| matches!(member, PoolMember::Failing));
         if self.passes_in(pool).unwrap_or(!fails || is_judged_elsewhere) {
-            SeatState::Working
+            StateInPool::Working
         } else {
-            SeatState::Idle
+            StateInPool::Idle
         }
     }
 
-    pub(super) fn current_seats(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
+    pub(super) fn current_pool_entries(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
         let wanted = self.wanted(networks);
         let wanted_in = self.served(&wanted);
         let health_pools = self.health_pools();
         let mut pools = &self.served(&self.obeyed) | &wanted_in;
         pools.extend(&health_pools);
         let has_address = self.listed.as_ref().is_some_and(|entry| entry.address.is_some());
-        let seat = |pool: &str| PoolEntry {
+        let pool_entry = |pool: &str| PoolEntry {
             pool: pool.into(),
             is_wanted: wanted_in.contains(pool),
             is_listed: has_address && wanted.pools().any(|own| own == pool),
@@ -259,19 +259,22 @@ impl PoolBackend {
             has_verdict: self.obeyed.pools().any(|own| own == pool)
                 && self.health.fleet != HealthStatus::Unknown,
         };
-        pools.into_iter().map(seat).collect()
+        pools.into_iter().map(pool_entry).collect()
     }
 
     /// Whether another node cannot tell from the shared list what this backend counts for here.
     pub(super) fn is_exception(&self) -> bool {
-        let is_odd = |seat: &PoolEntry| {
-            seat.is_wanted && !(seat.is_listed && seat.state == SeatState::Working) && !self.obeyed.excludes()
+        let is_odd = |pool_entry: &PoolEntry| {
+            pool_entry.is_wanted
+                && !(pool_entry.is_listed && pool_entry.state == StateInPool::Working)
+                && !self.obeyed.excludes()
         };
-        self.seats.iter().any(|seat| seat.is_listed) && self.seats.iter().any(is_odd)
+        self.pool_entries.iter().any(|pool_entry| pool_entry.is_listed)
+            && self.pool_entries.iter().any(is_odd)
     }
 
     pub(super) fn is_forgotten(&self) -> bool {
-        self.seats.is_empty()
+        self.pool_entries.is_empty()
             && self.listed.is_none()
             && self.drain.is_none()
             && !self.is_waived

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 pub(super) use self::member::pools_of;
 pub(crate) use self::{
     fact::Fact,
-    floor::{BackendCounts, SeatState},
+    floor::{BackendCounts, StateInPool},
     memory::Memory,
     outcome::{Steered, Taken},
 };
@@ -163,7 +163,7 @@ impl Steering {
 
     #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket shares them"))]
     pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
-        self.exceptions.iter().filter_map(|name| Some((name, &*self.members.get(name)?.seats)))
+        self.exceptions.iter().filter_map(|name| Some((name, &*self.members.get(name)?.pool_entries)))
     }
 
     /// Replaces the pools of a balancer's own configuration.
@@ -336,47 +336,50 @@ impl Steering {
             return None;
         }
         let pools = member.taken_from(wanted);
-        let mut seats = member.seats.iter().filter(|seat| pools.contains(&*seat.pool));
-        seats.find(|seat| self.is_at_floor(member, seat)).map(|seat| &*seat.pool)
+        let mut pool_entries =
+            member.pool_entries.iter().filter(|pool_entry| pools.contains(&*pool_entry.pool));
+        pool_entries
+            .find(|pool_entry| self.is_at_floor(member, pool_entry))
+            .map(|pool_entry| &*pool_entry.pool)
     }
 
-    /// Whether the pool of `seat` cannot spare the backend.
-    fn is_at_floor(&self, member: &PoolBackend, seat: &PoolEntry) -> bool {
-        let counts = &self.pools[&seat.pool];
-        let floor = self.rules.floors.for_orders(&seat.pool);
-        if !seat.is_wanted {
+    /// Whether the pool of `pool_entry` cannot spare the backend.
+    fn is_at_floor(&self, member: &PoolBackend, pool_entry: &PoolEntry) -> bool {
+        let counts = &self.pools[&pool_entry.pool];
+        let floor = self.rules.floors.for_orders(&pool_entry.pool);
+        if !pool_entry.is_wanted {
             // Even without a floor, the last backend stays while its replacement awaits a check.
-            return seat.state == SeatState::Working
+            return pool_entry.state == StateInPool::Working
                 && counts.all.working == 0
                 && (floor.is_on() || counts.new > 0);
         }
         let mut taken = BackendCounts::default();
-        taken.count(seat.state, 1);
+        taken.count(pool_entry.state, 1);
         let margin = counts.all.margin("", floor, taken);
         // One failed check of the last backend must not turn a held order into an outage.
-        margin.crosses_floor || (margin.is_last && member.held_by.as_deref() == Some(&seat.pool))
+        margin.crosses_floor || (margin.is_last && member.held_by.as_deref() == Some(&pool_entry.pool))
     }
 
     /// Updates a backend's part in the counts of its pools.
     fn recount(&mut self, name: &Arc<str>) {
         let Some(member) = self.members.get_mut(name) else { return };
-        let seats = member.current_seats(&self.rules.networks);
-        let before = std::mem::replace(&mut member.seats, seats);
+        let pool_entries = member.current_pool_entries(&self.rules.networks);
+        let before = std::mem::replace(&mut member.pool_entries, pool_entries);
         if member.is_exception() {
             self.exceptions.insert(Arc::clone(name));
         } else {
             self.exceptions.remove(name);
         }
-        if before == member.seats {
+        if before == member.pool_entries {
             return;
         }
-        for seat in &before {
-            self.pools.entry(seat.pool.clone()).or_default().unseat(name, seat);
-            self.unsettled.insert(seat.pool.clone());
+        for pool_entry in &before {
+            self.pools.entry(pool_entry.pool.clone()).or_default().remove(name, pool_entry);
+            self.unsettled.insert(pool_entry.pool.clone());
         }
-        for seat in &member.seats {
-            self.pools.entry(seat.pool.clone()).or_default().seat(name, seat);
-            self.unsettled.insert(seat.pool.clone());
+        for pool_entry in &member.pool_entries {
+            self.pools.entry(pool_entry.pool.clone()).or_default().add(name, pool_entry);
+            self.unsettled.insert(pool_entry.pool.clone());
         }
     }
 

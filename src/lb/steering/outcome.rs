@@ -10,7 +10,7 @@ use super::member::{Orders, PoolBackend};
 use super::{
     Steering,
     fact::Results,
-    floor::{BackendCounts, SeatState, Trusted},
+    floor::{BackendCounts, StateInPool, Trusted},
     pool::PoolCounts,
 };
 use crate::lb::{Backend, HealthStatus};
@@ -215,23 +215,23 @@ impl Steering {
     /// The margins of the pools that these backends would be taken out of, or removed from, all at once. A backend that an
     /// obeyed order excludes already is taken out of none.
     pub(crate) fn margins_of(&self, taken: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
-        let mut seats = BTreeMap::new();
+        let mut pool_entries = BTreeMap::new();
         for (names, is_removal) in [(taken, false), (removed, true)] {
             for (name, only) in names {
                 let Some(member) = self.members.get(name.as_str()) else { continue };
                 let entry = if is_removal { None } else { member.obeyed.entry.clone() };
                 let after = Orders { entry, is_drained: !is_removal };
                 let pools = member.taken_from(&after);
-                for seat in &member.seats {
-                    let is_meant = only.as_ref().is_none_or(|only| *only == seat.pool);
-                    if is_meant && seat.is_wanted && pools.contains(&*seat.pool) {
-                        seats.insert((&seat.pool, name), seat.state);
+                for pool_entry in &member.pool_entries {
+                    let is_meant = only.as_ref().is_none_or(|only| *only == pool_entry.pool);
+                    if is_meant && pool_entry.is_wanted && pools.contains(&*pool_entry.pool) {
+                        pool_entries.insert((&pool_entry.pool, name), pool_entry.state);
                     }
                 }
             }
         }
         let mut lost = BTreeMap::<&String, BackendCounts>::new();
-        for ((pool, _), state) in seats {
+        for ((pool, _), state) in pool_entries {
             lost.entry(pool).or_default().count(state, 1);
         }
         let mut margins = Vec::new();
@@ -247,8 +247,10 @@ impl Steering {
     }
 
     fn is_in_use(&self, member: &PoolBackend, pool: &str) -> bool {
-        let is_allowed =
-            member.seats.iter().any(|seat| seat.pool == pool && seat.state != SeatState::Ordered);
+        let is_allowed = member
+            .pool_entries
+            .iter()
+            .any(|pool_entry| pool_entry.pool == pool && pool_entry.state != StateInPool::Ordered);
         if !is_allowed || member.unused.iter().any(|(of, _)| of == pool) {
             return false;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::floor::{BackendCounts, Evidence, HealthFloor, SeatState, Tally, Trusted, count};
+use super::floor::{BackendCounts, Evidence, HealthFloor, StateInPool, Tally, Trusted, count};
 use crate::lb::live_nodes::Moment;
 
 /// A node keeps checking a pool for this long after the fleet's verdicts leave enough again. Its own reports may be what
@@ -22,7 +22,7 @@ pub(in crate::lb) struct PoolEntry {
     pub(in crate::lb) is_listed: bool,
     /// The backend has never passed a check.
     pub(super) is_new: bool,
-    pub(in crate::lb) state: SeatState,
+    pub(in crate::lb) state: StateInPool,
     /// The age of a held order that would take it out.
     pub(super) waits_since: Option<SystemTime>,
     /// Set in the pools that decide on the backend's health.
@@ -47,32 +47,32 @@ pub(in crate::lb) struct PoolCounts {
 }
 
 impl PoolCounts {
-    pub(super) fn seat(&mut self, name: &Arc<str>, seat: &PoolEntry) {
+    pub(super) fn add(&mut self, name: &Arc<str>, pool_entry: &PoolEntry) {
         self.members.insert(Arc::clone(name));
-        if let Some(since) = seat.waits_since {
+        if let Some(since) = pool_entry.waits_since {
             self.waiting.insert((since, Arc::clone(name)));
         }
-        self.count(seat, 1);
+        self.count(pool_entry, 1);
     }
 
-    pub(super) fn unseat(&mut self, name: &Arc<str>, seat: &PoolEntry) {
+    pub(super) fn remove(&mut self, name: &Arc<str>, pool_entry: &PoolEntry) {
         self.members.remove(name);
-        if let Some(since) = seat.waits_since {
+        if let Some(since) = pool_entry.waits_since {
             self.waiting.remove(&(since, Arc::clone(name)));
         }
-        self.count(seat, -1);
+        self.count(pool_entry, -1);
     }
 
-    fn count(&mut self, seat: &PoolEntry, step: isize) {
-        if seat.is_wanted {
-            self.all.count(seat.state, step);
+    fn count(&mut self, pool_entry: &PoolEntry, step: isize) {
+        if pool_entry.is_wanted {
+            self.all.count(pool_entry.state, step);
         }
-        if seat.is_wanted && !seat.is_listed {
-            self.unlisted.count(seat.state, step);
+        if pool_entry.is_wanted && !pool_entry.is_listed {
+            self.unlisted.count(pool_entry.state, step);
         }
-        count(&mut self.new, seat.is_new, step);
-        count(&mut self.verdicts, seat.has_verdict, step);
-        if let Some(evidence) = seat.evidence {
+        count(&mut self.new, pool_entry.is_new, step);
+        count(&mut self.verdicts, pool_entry.has_verdict, step);
+        if let Some(evidence) = pool_entry.evidence {
             self.tally.count(evidence, step);
         }
     }

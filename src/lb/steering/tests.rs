@@ -79,7 +79,7 @@ impl Node {
         self.learn(name, Fact::Health(Results { fleet: Unhealthy, own: Unhealthy, is_unreachable: true }));
     }
 
-    fn leave_unused(&mut self, name: char, state: SeatState) {
+    fn leave_unused(&mut self, name: char, state: StateInPool) {
         self.learn(name, Fact::Unused(vec![("web".into(), state)]));
     }
 
@@ -145,7 +145,7 @@ fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
     let causes: [fn(&mut Node); 4] = [
         |node| node.check('b', Unhealthy, Unknown),
         |node| node.check('b', Healthy, Unhealthy),
-        |node| node.leave_unused('b', SeatState::Idle),
+        |node| node.leave_unused('b', StateInPool::Idle),
         |node| node.learn('b', Fact::Circuit(Results { fleet: Unhealthy, ..Results::default() })),
     ];
     for cause in causes {
@@ -169,7 +169,7 @@ fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
 #[test]
 fn a_backup_counts_once_no_other_backend_would_work() {
     let mut node = Node::with(rules(), "ab");
-    node.leave_unused('b', SeatState::Backup);
+    node.leave_unused('b', StateInPool::Backup);
     assert_eq!(["a", "b", "ab"].map(|names| node.margin(names).crosses_floor), [false, false, true]);
     "ab".chars().for_each(|name| node.drain(name, false));
     assert_eq!(node.cause('b'), Some(HoldCause::Order), "before the balancer has said that it takes over");

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use metrics::{describe_gauge, gauge};
 use phalanx::{
-    control::{SourceFollower, SourceSeat},
+    control::{SourceCandidate, SourceFollower},
     for_command::dns::{self, DnsAnswer},
 };
 use tokio::{
@@ -114,7 +114,7 @@ async fn follow(
     mut answered: watch::Receiver<Option<Arc<Fetched>>>,
     again: &Notify,
 ) {
-    let mut seat = SourceSeat::new(&service.control, &settings.name);
+    let mut candidate = SourceCandidate::new(&service.control, &settings.name);
     let mut follower = SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
     let mut log =
         SourceLog { service, source: &settings.name, of_fault: None, of_trouble: None, claim: None };
@@ -126,7 +126,7 @@ async fn follow(
         loop {
             let size = found.as_ref().map(|found| found.len()).map_err(String::as_str);
             let trouble = follower.trouble();
-            let claim = seat.update(size, &trouble);
+            let claim = candidate.update(size, &trouble);
             if claim.is_some_and(|at| fetched.began < at) && claim != log.claim {
                 again.notify_one();
             }
