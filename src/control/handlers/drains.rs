@@ -210,7 +210,7 @@ impl GivenOrders {
         self.targets.iter().map(|target| fleet.drains().status(&target.key)).collect()
     }
 
-    /// Looks the request's words up, and gives the order for each target that is new.
+    /// Looks the request's selectors up, and gives the order for each target that is new.
     async fn extend(
         &mut self,
         service: &Service,

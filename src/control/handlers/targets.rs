@@ -1,4 +1,5 @@
-//! Chooses the keys under which an order is written, for the [servers](crate::control::selection) that its words or its zone mean.
+//! Chooses the keys under which an order is written, for the [servers](crate::control::selection) that its
+//! selectors or its zone mean.
 //!
 //! An order is written for a backend's name wherever that means the same servers, because every balancer understands
 //! names. Only otherwise is it written for a [scope](PoolServer::scopes). Unknown names are refused with a suggestion,
@@ -24,30 +25,31 @@ use crate::{
     util::shown,
 };
 
-/// The most words of one order. Each is compared with every server.
-pub(super) const WORDS_MAX: usize = 1_000;
+/// The most selectors of one order. Each is compared with every server.
+pub(super) const SELECTORS_MAX: usize = 1_000;
 
 /// A test of whether an order takes the target with this key out of use, so that floors apply.
 type TakesOut<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 /// The backends as a request names them.
 pub(in crate::control) struct Named {
-    words: Vec<String>,
+    selectors: Vec<String>,
     zone: Option<String>,
 }
 
 impl Named {
     pub(in crate::control) fn new(backend: String, also: Vec<String>, zone: Option<String>) -> Self {
-        let mut words = also;
+        let mut selectors = also;
         if !backend.is_empty() || zone.is_none() {
-            words.insert(0, backend);
+            selectors.insert(0, backend);
         }
-        Self { words, zone }
+        Self { selectors, zone }
     }
 
-    /// Whether each word is the key of a target, and so means no host and no zone.
+    /// Whether each selector is the key of a target, and so means no host and no zone.
     pub(super) fn are_names_of(&self, targets: &[OrderTarget]) -> bool {
-        self.zone.is_none() && self.words.iter().all(|word| targets.iter().any(|target| target.key == *word))
+        self.zone.is_none()
+            && self.selectors.iter().all(|selector| targets.iter().any(|target| target.key == *selector))
     }
 }
 
@@ -55,7 +57,7 @@ impl Named {
 pub(in crate::control) enum Purpose {
     /// The order takes backends out or changes them. With `force`, any name passes.
     Give { force: bool },
-    /// The order was given, and now covers what else its words have come to mean. They may mean nothing any more.
+    /// The order was given, and now covers what else its selectors have come to mean. They may mean nothing any more.
     Extend,
     /// The order ends a drain.
     Undrain,
@@ -118,7 +120,7 @@ pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> 
     change
 }
 
-/// Returns the targets in the order of the words: at least one, unless the purpose is to extend an order.
+/// Returns the targets in the order of the selectors: at least one, unless the purpose is to extend an order.
 pub(super) async fn resolve(
     service: &Service,
     named: &Named,
@@ -135,7 +137,7 @@ pub(super) async fn resolve_with_floors(
     takes_out: TakesOut<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     match look_up(service, named, purpose, takes_out).await {
-        // The search for an unknown word has made the agents read their balancers, where it may be new.
+        // The search for an unknown selector has made the agents read their balancers, where it may be new.
         Err(Refusal::Unknown { .. } | Refusal::Mistaken { .. }) => {
             look_up(service, named, purpose, takes_out).await
         }
@@ -150,33 +152,33 @@ async fn look_up(
     takes_out: TakesOut<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     let fleet = service.fleet()?;
-    if named.words.len() > WORDS_MAX {
-        return Err(format!("an order names at most {WORDS_MAX} backends; give several").into());
+    if named.selectors.len() > SELECTORS_MAX {
+        return Err(format!("an order names at most {SELECTORS_MAX} backends; give several").into());
     }
-    let mut words = named.words.clone();
+    let mut selectors = named.selectors.clone();
     if let Some(zone) = &named.zone {
         match of_zone(fleet, zone) {
             Err(refusal) if purpose != Purpose::Extend => return Err(refusal),
-            found => words.extend(found.unwrap_or_default()),
+            found => selectors.extend(found.unwrap_or_default()),
         }
     }
-    let search = ServerSearch { service, fleet, words: &words, purpose, takes_out };
+    let search = ServerSearch { service, fleet, selectors: &selectors, purpose, takes_out };
     let FoundServers { servers, silent, floors } = search.run().await;
     if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
     }
     let mut targets = Vec::new();
     let mut keys = BTreeSet::new();
-    for word in &words {
-        let mut found = lifted(word, &servers, |key| purpose.ends_order_of(fleet, key))?;
-        if found.is_empty() && (purpose.gives() || fleet.backends().get(word).is_none()) {
-            found = targets_of(word, &servers, purpose)?;
+    for selector in &selectors {
+        let mut found = lifted(selector, &servers, |key| purpose.ends_order_of(fleet, key))?;
+        if found.is_empty() && (purpose.gives() || fleet.backends().get(selector).is_none()) {
+            found = targets_of(selector, &servers, purpose)?;
         }
         if found.is_empty() && purpose != Purpose::Extend {
             if purpose != (Purpose::Give { force: true }) {
-                known(service, word, purpose.gives()).await?;
+                known(service, selector, purpose.gives()).await?;
             }
-            found.push(OrderTarget::new(word.clone()));
+            found.push(OrderTarget::new(selector.clone()));
         }
         for target in found {
             if keys.insert(target.key.clone()) {
@@ -236,39 +238,39 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
     Err(Refusal::Unknown { backend, near, can_force: false })
 }
 
-/// The standing orders that a word ends: its own, and those for scopes of the one machine that has this name.
+/// The standing orders that a selector ends: its own, and those for scopes of the one machine that has this name.
 fn lifted(
-    word: &str,
+    selector: &str,
     known: &KnownServers,
     stands: impl Fn(&str) -> bool,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let namesakes = known.named(word);
+    let namesakes = known.named(selector);
     let mut keys: BTreeSet<_> =
         namesakes.iter().flat_map(|it| it.server.scopes()).filter(|scope| stands(scope)).collect();
     if !keys.is_empty() && are_several_machines(&namesakes) {
-        if !stands(word) {
+        if !stands(selector) {
             return Err(Refusal::Ambiguous {
-                backend: word.into(),
+                backend: selector.into(),
                 choices: keys.into_iter().collect(),
                 can_force: false,
             });
         }
         keys.clear();
     }
-    let own = stands(word).then(|| word.to_owned());
+    let own = stands(selector).then(|| selector.to_owned());
     Ok(own.into_iter().chain(keys).map(OrderTarget::new).collect())
 }
 
-/// The targets for one word; none if no server has it.
-fn targets_of(word: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
-    let meant = known.meant_by(word);
-    if meant.iter().any(|it| it.server.name == word) {
-        check_unambiguous(word, &meant, purpose)?;
-        return Ok(vec![OrderTarget::of_name(word.into(), known)]);
+/// The targets for one selector; none if no server has it.
+fn targets_of(selector: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
+    let meant = known.meant_by(selector);
+    if meant.iter().any(|it| it.server.name == selector) {
+        check_unambiguous(selector, &meant, purpose)?;
+        return Ok(vec![OrderTarget::of_name(selector.into(), known)]);
     }
-    let is_by_pool = meant.iter().all(|it| it.server.scopes().next().is_some_and(|scope| scope == word));
-    if word.contains('/') && is_by_pool {
-        check_unambiguous(word, &meant, purpose)?;
+    let is_by_pool = meant.iter().all(|it| it.server.scopes().next().is_some_and(|scope| scope == selector));
+    if selector.contains('/') && is_by_pool {
+        check_unambiguous(selector, &meant, purpose)?;
     }
     let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
     for one in &meant {
@@ -276,10 +278,10 @@ fn targets_of(word: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<
         let namesakes = known.named(&server.name);
         // The list's own entry without a pool stands for the servers that follow it.
         let is_covered = |other: &&KnownServer| {
-            other.is_meant_by(word)
+            other.is_meant_by(selector)
                 || (other.server.pool.is_empty() && namesakes.len() > 1 && one.may_be_machine_of(other))
         };
-        let keeps_name = !server.is_dynamic || word.contains('/');
+        let keeps_name = !server.is_dynamic || selector.contains('/');
         if keeps_name && namesakes.iter().all(is_covered) {
             targets.entry(server.name.clone()).or_default();
             continue;
@@ -299,15 +301,19 @@ fn targets_of(word: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<
     Ok(targets.into_iter().map(target).collect())
 }
 
-/// Refuses a new order for a word that stands for different machines, unless the order is forced.
-fn check_unambiguous(word: &str, meant: &[&KnownServer], purpose: Purpose) -> Result<(), Refusal> {
+/// Refuses a new order for a selector that stands for different machines, unless the order is forced.
+fn check_unambiguous(selector: &str, meant: &[&KnownServer], purpose: Purpose) -> Result<(), Refusal> {
     if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
-        return Err(Refusal::Ambiguous { backend: word.into(), choices: choices(meant), can_force: true });
+        return Err(Refusal::Ambiguous {
+            backend: selector.into(),
+            choices: choices(meant),
+            can_force: true,
+        });
     }
     Ok(())
 }
 
-/// The words that tell these servers apart.
+/// The selectors that tell these servers apart.
 fn choices(servers: &[&KnownServer]) -> Vec<String> {
     let choice = |one: &&KnownServer| {
         let mut in_pool = servers.iter().filter(|other| other.server.pool == one.server.pool);
@@ -401,8 +407,8 @@ mod tests {
         known
     }
 
-    fn keys(word: &str, servers: &[&str]) -> String {
-        shown(targets_of(word, &parsed(servers), Purpose::Give { force: false }))
+    fn keys(selector: &str, servers: &[&str]) -> String {
+        shown(targets_of(selector, &parsed(servers), Purpose::Give { force: false }))
     }
 
     /// The keys, or the choices after `!`.
@@ -417,7 +423,7 @@ mod tests {
     #[test]
     fn an_order_is_written_for_the_name_wherever_that_means_the_same_servers() {
         let one_machine = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81", "web/b 10.0.0.2:80"];
-        for (word, found) in [
+        for (selector, found) in [
             ("a", "a"),
             ("api/a", "api/a"),
             ("web/b", "b"),
@@ -425,7 +431,7 @@ mod tests {
             ("10.0.0.1:81", "api/a"),
             ("c", ""),
         ] {
-            assert_eq!(keys(word, &one_machine), found, "{word}");
+            assert_eq!(keys(selector, &one_machine), found, "{selector}");
         }
     }
 
@@ -447,8 +453,8 @@ mod tests {
     fn a_name_that_stands_for_different_machines_is_refused_with_the_choices() {
         assert_eq!(keys("srv1", &["web/srv1 10.0.0.1:80", "api/srv1 10.0.0.2:80"]), "! api/srv1 web/srv1");
         let by_dns = ["web/dns1 10.0.0.1:80", "web/dns1 10.0.0.2:80", "web/dns2 10.0.0.1:80"];
-        for word in ["dns1", "web/dns1"] {
-            assert_eq!(keys(word, &by_dns), "! 10.0.0.1:80 10.0.0.2:80");
+        for selector in ["dns1", "web/dns1"] {
+            assert_eq!(keys(selector, &by_dns), "! 10.0.0.1:80 10.0.0.2:80");
         }
         assert_eq!(keys("10.0.0.1", &by_dns), "10.0.0.1:80");
     }

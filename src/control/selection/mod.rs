@@ -1,7 +1,9 @@
-//! Says which servers a word means, where the address of each comes from, and where each is in use.
+//! Says which servers a selector means, where the address of each comes from, and where each is in use.
+//!
+//! A *selector* is an argument that names backends: a name, `pool/name`, an address or a host.
 //!
 //! [`KnownServers::meant_by`] is the one answer for `drain`, `undrain --wait` and `roll`. They differ only in how they
-//! gather the servers: an order asks for those of its words, and the other two read the reports of all balancers.
+//! gather the servers: an order asks for those of its selectors, and the other two read the reports of all balancers.
 
 pub(super) mod usage;
 
@@ -46,11 +48,11 @@ impl KnownServers {
         self.0.entry(server.name.clone()).or_default().insert(KnownServer::new(server, entry));
     }
 
-    /// The servers that a person's word means: by name, as `pool/name`, by address or by host. A name means no others.
-    pub(super) fn meant_by(&self, word: &str) -> Vec<&KnownServer> {
-        match self.0.get(word) {
+    /// The servers that a selector means: by name, as `pool/name`, by address or by host. A name means no others.
+    pub(super) fn meant_by(&self, selector: &str) -> Vec<&KnownServer> {
+        match self.0.get(selector) {
             Some(namesakes) => namesakes.iter().collect(),
-            None => self.all().filter(|known| known.is_meant_by(word)).collect(),
+            None => self.all().filter(|known| known.is_meant_by(selector)).collect(),
         }
     }
 
@@ -93,15 +95,15 @@ impl KnownServer {
         Self { server, address, origin: AddressOrigin::Balancer }
     }
 
-    pub(super) fn is_meant_by(&self, word: &str) -> bool {
-        if self.server.is_meant_by(word) {
+    pub(super) fn is_meant_by(&self, selector: &str) -> bool {
+        if self.server.is_meant_by(selector) {
             return true;
         }
         if let Some(address) = &self.address {
-            return address == word;
+            return address == selector;
         }
         // A balancer has not resolved the host, and reports no port.
-        word.rsplit_once(':').is_some_and(|(host, _)| self.server.host.as_deref() == Some(host))
+        selector.rsplit_once(':').is_some_and(|(host, _)| self.server.host.as_deref() == Some(host))
     }
 
     /// Whether both have one address, and so are one process.
@@ -124,9 +126,9 @@ impl KnownServer {
 }
 
 impl BackendList {
-    /// Sorts the balancers by their use of the servers that each word means.
+    /// Sorts the balancers by their use of the servers that each selector means.
     #[must_use]
-    pub fn usage(&self, words: &[&str]) -> ServerUsage {
+    pub fn usage(&self, selectors: &[&str]) -> ServerUsage {
         let mut known = KnownServers::default();
         for row in &self.backends {
             known.add_row(row);
@@ -134,11 +136,11 @@ impl BackendList {
         let rows: BTreeMap<_, _> = self.backends.iter().map(|row| (row.name.as_str(), row)).collect();
         let use_of = |name: &str| rows.get(name).copied().map(BackendUse::from).unwrap_or_default();
         let mut usage = ServerUsage::default();
-        for word in words {
-            let meant = known.meant_by(word);
+        for selector in selectors {
+            let meant = known.meant_by(selector);
             let mut servers: BTreeSet<_> = meant.into_iter().map(|known| known.server.clone()).collect();
             if servers.is_empty() {
-                servers.insert(by_name("", word));
+                servers.insert(by_name("", selector));
             }
             usage.add(&servers, &use_of);
             let pools = servers.into_iter().map(|server| server.pool).collect();

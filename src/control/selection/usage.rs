@@ -146,8 +146,8 @@ mod tests {
         BackendList { backends: vec![row], ..BackendList::default() }
     }
 
-    fn kinds(list: &BackendList, word: &str) -> String {
-        let usage = list.usage(&[word]);
+    fn kinds(list: &BackendList, selector: &str) -> String {
+        let usage = list.usage(&[selector]);
         let counts = [
             ("used", usage.users.len()),
             ("backup", usage.backups.len()),
@@ -159,8 +159,8 @@ mod tests {
     }
 
     #[test]
-    fn only_the_pools_of_a_word_count_and_one_of_them_is_enough() {
-        for (word, cause_in_web, found) in [
+    fn only_the_pools_of_a_selector_count_and_one_of_them_is_enough() {
+        for (selector, cause_in_web, found) in [
             ("web/srv1", Failing, "failing"),
             ("web/srv1", SetAside, "set aside"),
             ("web/srv1", Backup, "backup"),
@@ -170,7 +170,11 @@ mod tests {
             ("srv1", Pending, "pending"),
             ("db/srv1", Failing, ""),
         ] {
-            assert_eq!(kinds(&list(vec![Unused::new("web", cause_in_web, "")]), word), found, "{word}");
+            assert_eq!(
+                kinds(&list(vec![Unused::new("web", cause_in_web, "")]), selector),
+                found,
+                "{selector}"
+            );
         }
     }
 

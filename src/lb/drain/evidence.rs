@@ -153,14 +153,14 @@ impl PoolServer {
             || (self.address.is_some() && target.parse().ok() == self.address)
     }
 
-    /// Whether a person's word means this server: its name, a scope, or its host with or without the port.
-    pub(crate) fn is_meant_by(&self, word: &str) -> bool {
-        if word == self.name || self.has_scope(word) || self.host.as_deref() == Some(word) {
+    /// Whether a selector means this server: its name, a scope, or its host with or without the port.
+    pub(crate) fn is_meant_by(&self, selector: &str) -> bool {
+        if selector == self.name || self.has_scope(selector) || self.host.as_deref() == Some(selector) {
             return true;
         }
         let Some(address) = self.address else { return false };
-        word.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(address.ip())
-            || self.host.as_ref().is_some_and(|host| word == format!("{host}:{}", address.port()))
+        selector.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(address.ip())
+            || self.host.as_ref().is_some_and(|host| selector == format!("{host}:{}", address.port()))
     }
 }
 

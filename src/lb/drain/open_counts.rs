@@ -162,17 +162,18 @@ impl Locals {
         read(&self.balancers).iter().map(|(name, view)| (name.clone(), look(view))).collect()
     }
 
-    /// The servers that these words mean, with all others of the same names.
-    pub(in crate::lb) fn servers(&self, words: &[String]) -> BTreeSet<PoolServer> {
+    /// The servers that these selectors mean, with all others of the same names.
+    pub(in crate::lb) fn servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
         let balancers = read(&self.balancers);
         let all = || balancers.values().flat_map(|balancer| &balancer.servers);
-        // Most words are names, and need not be parsed for each server.
-        let is_name = |word: &&str| !word.contains(['/', ':', '[', ']']) && word.parse::<IpAddr>().is_err();
-        let (plain, others): (BTreeSet<_>, _) = words.iter().map(String::as_str).partition(is_name);
+        // Most selectors are names, and need not be parsed for each server.
+        let is_name =
+            |selector: &&str| !selector.contains(['/', ':', '[', ']']) && selector.parse::<IpAddr>().is_err();
+        let (plain, others): (BTreeSet<_>, _) = selectors.iter().map(String::as_str).partition(is_name);
         let meant = all().filter(|server| {
             plain.contains(server.name.as_str())
                 || server.host.as_deref().is_some_and(|host| plain.contains(host))
-                || others.iter().any(|word| server.is_meant_by(word))
+                || others.iter().any(|selector| server.is_meant_by(selector))
         });
         let names: BTreeSet<_> = meant.map(|server| &server.name).collect();
         all().filter(|server| names.contains(&server.name)).cloned().collect()

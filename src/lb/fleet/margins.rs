@@ -151,47 +151,48 @@ impl Fleet {
         by_node
     }
 
-    /// The servers that these words mean at any balancer, with all others of the same names. Also returns the nodes that
+    /// The servers that these selectors mean at any balancer, with all others of the same names. Also returns the nodes that
     /// may have further ones, and have not answered although they are alive and can be asked.
     pub(crate) async fn servers_everywhere(
         &self,
         cluster: &Cluster,
-        words: &[String],
+        selectors: &[String],
     ) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
         let records = BalancerRecords::of(cluster, self);
-        let are_listed = words.iter().all(|word| self.is_listed(word));
-        let asked = self.asked_for_servers(cluster, &records, words);
-        let (answers, mut silent) = answered::<Vec<PoolServer>>(self.ask_each(SERVERS, &words, asked).await);
+        let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
+        let asked = self.asked_for_servers(cluster, &records, selectors);
+        let (answers, mut silent) =
+            answered::<Vec<PoolServer>>(self.ask_each(SERVERS, &selectors, asked).await);
         silent.retain(|node| {
             let member = &records.0[node];
             let may_differ = member.current().is_none_or(|record| record.has_own_servers);
             !are_listed && may_differ && member.info.reached_through.is_none() && cluster.is_alive(node)
         });
-        let own = self.own_servers(words);
+        let own = self.own_servers(selectors);
         // Servers that differ only in their weight are one machine.
         let servers = answers.into_values().flatten().chain(own).map(|it| PoolServer { weight: None, ..it });
         (servers.collect(), silent)
     }
 
-    /// The servers that these words mean at this node's balancers, with all others of the same names.
-    pub(crate) fn own_servers(&self, words: &[String]) -> BTreeSet<PoolServer> {
-        self.0.drains.locals().servers(words)
+    /// The servers that these selectors mean at this node's balancers, with all others of the same names.
+    pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
+        self.0.drains.locals().servers(selectors)
     }
 
-    /// Whether the search for these words' servers takes a question to another node.
-    pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, words: &[String]) -> bool {
-        !self.asked_for_servers(cluster, &BalancerRecords::of(cluster, self), words).is_empty()
+    /// Whether the search for these selectors' servers takes a question to another node.
+    pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, selectors: &[String]) -> bool {
+        !self.asked_for_servers(cluster, &BalancerRecords::of(cluster, self), selectors).is_empty()
     }
 
     fn asked_for_servers(
         &self,
         cluster: &Cluster,
         records: &BalancerRecords,
-        words: &[String],
+        selectors: &[String],
     ) -> Vec<(NodeId, Duration)> {
-        let are_listed = words.iter().all(|word| self.is_listed(word));
+        let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
         let is_needless = |record: &BalancerRecord| {
-            !record.has_balancer || (are_listed && words.iter().all(|word| record.covers(word)))
+            !record.has_balancer || (are_listed && selectors.iter().all(|selector| record.covers(selector)))
         };
         records
             .waits(|peer| peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless))

@@ -79,7 +79,9 @@ impl Inner {
         self.answer(cluster, FLOOR, |fleet, (taken, removed): (Vec<Taken>, Vec<Taken>)| {
             fleet.margins_at_balancers(&taken, &removed)
         })?;
-        self.answer(cluster, SERVERS, |fleet, words: Vec<String>| fleet.0.drains.locals().servers(&words))
+        self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
+            fleet.0.drains.locals().servers(&selectors)
+        })
     }
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {

@@ -52,7 +52,7 @@ pub(super) async fn outlook(
     let mut outlook = RoomOutlook::Enough;
     for ((taken, _), found) in kinds.iter().take(TESTS_MAX) {
         let backend = &found.turn.backend;
-        let targets = resolve(service, &found.words, Purpose::Give { force: false }).await?;
+        let targets = resolve(service, &found.selectors, Purpose::Give { force: false }).await?;
         let (margins, _) = margins(service, &targets, terms).await?;
         if is_uncounted(&margins, &found.pools(), terms) {
             outlook = RoomOutlook::Lacking(format!("{backend} has no room: {UNCOUNTED}"));

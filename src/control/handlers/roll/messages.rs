@@ -123,7 +123,7 @@ impl RollAnswer {
 #[serde(default)]
 #[non_exhaustive]
 pub struct RollTurn {
-    /// The word by which steps and commands name the turn.
+    /// The selector by which steps and commands name the turn.
     pub backend: String,
     /// At least one, unless the turn is skipped. None has a character that a shell would interpret.
     pub endpoints: Vec<RollEndpoint>,

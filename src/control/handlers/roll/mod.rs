@@ -81,10 +81,10 @@ pub(super) async fn claim(
 pub(in crate::control) async fn step(
     roll: Option<&mut ClaimedRoll>,
     step: RollStep,
-    word: &str,
+    selector: &str,
 ) -> Result<RollAnswer, Refusal> {
     let roll = roll.ok_or_else(|| "this connection has no roll; send claim-roll first".to_owned())?;
-    roll.step(step, word).await
+    roll.step(step, selector).await
 }
 
 /// The answer with a roll's turns, and the pools that they touch.

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     control::{
         Service,
-        handlers::targets::{self, Named, OrderTarget, Purpose, WORDS_MAX},
+        handlers::targets::{self, Named, OrderTarget, Purpose, SELECTORS_MAX},
         messages::refusal::Refusal,
     },
     lb::PoolServer,
@@ -25,25 +25,27 @@ pub(super) async fn turns(
     scope: &RollScope,
 ) -> Result<Vec<FoundTurn>, Refusal> {
     let pool = terms.pool.as_deref();
-    let mut words = terms.backends.clone();
+    let mut selectors = terms.backends.clone();
     if let Some(zone) = &terms.zone {
-        words.extend(targets::of_zone(service.fleet()?, zone)?);
+        selectors.extend(targets::of_zone(service.fleet()?, zone)?);
     }
-    let of_pool = pool.map(|pool| survey.words_of(pool)).transpose()?;
-    if words.is_empty() {
-        words.extend(of_pool.into_iter().flatten());
-        words.sort_by_cached_key(|word| numbered(word));
+    let of_pool = pool.map(|pool| survey.selectors_of(pool)).transpose()?;
+    if selectors.is_empty() {
+        selectors.extend(of_pool.into_iter().flatten());
+        selectors.sort_by_cached_key(|selector| numbered(selector));
     }
-    if words.is_empty() || words.len() > WORDS_MAX {
-        return Err(format!("a roll takes 1 to {WORDS_MAX} backends; name a pool, a zone or backends").into());
+    if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
+        return Err(
+            format!("a roll takes 1 to {SELECTORS_MAX} backends; name a pool, a zone or backends").into()
+        );
     }
     let mut turns = Vec::new();
     let mut refused = Vec::new();
     let mut owners = BTreeMap::<PoolServer, String>::new();
-    for word in &words {
-        let Some(found) = survey.turn(word, scope)? else {
-            if terms.backends.contains(word) {
-                return Err(unknown(service, word, pool).await);
+    for selector in &selectors {
+        let Some(found) = survey.turn(selector, scope)? else {
+            if terms.backends.contains(selector) {
+                return Err(unknown(service, selector, pool).await);
             }
             continue;
         };
@@ -83,9 +85,9 @@ pub(super) async fn check(
         let near = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
         return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
     }
-    let words: BTreeSet<_> = turns.iter().flat_map(|found| &found.words).collect();
-    if !words.is_empty() {
-        resolve(service, words, Purpose::Give { force: false }).await?;
+    let selectors: BTreeSet<_> = turns.iter().flat_map(|found| &found.selectors).collect();
+    if !selectors.is_empty() {
+        resolve(service, selectors, Purpose::Give { force: false }).await?;
     }
     Ok(())
 }
@@ -124,11 +126,11 @@ pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> 
 
 pub(super) async fn resolve<'a>(
     service: &Service,
-    words: impl IntoIterator<Item = &'a String>,
+    selectors: impl IntoIterator<Item = &'a String>,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let mut words = words.into_iter().cloned();
-    let named = Named::new(words.next().unwrap_or_default(), words.collect(), None);
+    let mut selectors = selectors.into_iter().cloned();
+    let named = Named::new(selectors.next().unwrap_or_default(), selectors.collect(), None);
     targets::resolve(service, &named, purpose).await.map_err(Refusal::without_force)
 }
 
@@ -139,27 +141,29 @@ fn has_own_server(found: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> b
 
 /// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.
 fn assign_servers(found: &FoundTurn, owners: &mut BTreeMap<PoolServer, String>) -> Result<(), Refusal> {
-    let word = &found.turn.backend;
+    let selector = &found.turn.backend;
     for server in &found.servers {
         // The end of one turn would end the other's drain.
-        if let Some(other) = owners.insert(server.clone(), word.clone()) {
+        if let Some(other) = owners.insert(server.clone(), selector.clone()) {
             let name = bare(&server.name);
-            return Err(format!("{other} and {word} both take {name} out; name their host instead").into());
+            return Err(
+                format!("{other} and {selector} both take {name} out; name their host instead").into()
+            );
         }
     }
     Ok(())
 }
 
-async fn unknown(service: &Service, word: &str, pool: Option<&str>) -> Refusal {
-    let backend = match (targets::known(service, word, false).await, pool) {
+async fn unknown(service: &Service, selector: &str, pool: Option<&str>) -> Refusal {
+    let backend = match (targets::known(service, selector, false).await, pool) {
         (Err(refusal), _) => return refusal,
-        (Ok(()), Some(pool)) => format!("{word} in pool {pool}"),
-        (Ok(()), None) => format!("{word} with an address"),
+        (Ok(()), Some(pool)) => format!("{selector} in pool {pool}"),
+        (Ok(()), None) => format!("{selector} with an address"),
     };
     Refusal::Unknown { backend, near: None, can_force: false }
 }
 
 /// The key by which `web-9` comes before `web-10`.
-fn numbered(word: &str) -> (String, usize, String) {
-    (word.trim_end_matches(|c: char| c.is_ascii_digit()).into(), word.len(), word.into())
+fn numbered(selector: &str) -> (String, usize, String) {
+    (selector.trim_end_matches(|c: char| c.is_ascii_digit()).into(), selector.len(), selector.into())
 }

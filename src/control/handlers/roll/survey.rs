@@ -33,10 +33,10 @@ pub(super) struct Survey<'a> {
 /// A turn with all that it takes out.
 pub(super) struct FoundTurn {
     pub(super) turn: RollTurn,
-    /// The word that means the turn's own servers.
-    own_word: String,
-    /// The words for its drain. They also cover the other names of its addresses, since those are the same processes.
-    pub(super) words: BTreeSet<String>,
+    /// The selector that means the turn's own servers.
+    own_selector: String,
+    /// The selectors for its drain. They also cover the other names of its addresses, since those are the same processes.
+    pub(super) selectors: BTreeSet<String>,
     pub(super) servers: BTreeSet<PoolServer>,
     /// The pools and names of its own servers, which a deploy may give other addresses.
     places: BTreeSet<(String, String)>,
@@ -98,32 +98,32 @@ impl<'a> Survey<'a> {
         self.seen.unread().find_map(|balancer| balancer.doubt_on(pools))
     }
 
-    /// One word for each backend of a pool.
-    pub(super) fn words_of(&self, pool: &str) -> Result<BTreeSet<String>, Refusal> {
-        let word = |server: &PoolServer| match server.address {
+    /// One selector for each backend of a pool.
+    pub(super) fn selectors_of(&self, pool: &str) -> Result<BTreeSet<String>, Refusal> {
+        let selector = |server: &PoolServer| match server.address {
             Some(address) if server.is_dynamic => address.to_string(),
             _ => server.name.clone(),
         };
         let servers = self.known.all().map(|known| &known.server);
-        let words: BTreeSet<_> = servers.filter(|server| server.pool == pool).map(word).collect();
-        if words.is_empty() {
+        let selectors: BTreeSet<_> = servers.filter(|server| server.pool == pool).map(selector).collect();
+        if selectors.is_empty() {
             let near = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
             return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
         }
-        Ok(words)
+        Ok(selectors)
     }
 
     pub(super) fn pools(&self) -> BTreeSet<&String> {
         self.known.all().map(|known| &known.server.pool).collect()
     }
 
-    /// The turn that a word means, if it means a server in the roll's scope.
-    pub(super) fn turn(&self, word: &str, scope: &RollScope) -> Result<Option<FoundTurn>, Refusal> {
-        let own_word = match &scope.pool {
-            Some(pool) if are_several_machines(&self.known.named(word)) => format!("{pool}/{word}"),
-            _ => word.to_owned(),
+    /// The turn that a selector means, if it means a server in the roll's scope.
+    pub(super) fn turn(&self, selector: &str, scope: &RollScope) -> Result<Option<FoundTurn>, Refusal> {
+        let own_selector = match &scope.pool {
+            Some(pool) if are_several_machines(&self.known.named(selector)) => format!("{pool}/{selector}"),
+            _ => selector.to_owned(),
         };
-        let meant = self.known.meant_by(&own_word);
+        let meant = self.known.meant_by(&own_selector);
         let Some(first) = meant.iter().find(|known| scope.has(known)) else { return Ok(None) };
         let TurnEndpoints { accepted, refused, unresolved } = TurnEndpoints::of(&meant, scope, self.fleet)?;
         if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
@@ -131,9 +131,9 @@ impl<'a> Survey<'a> {
             return Err(format!("the address of {name} is not known; add it to the shared list").into());
         }
         let mut found = FoundTurn {
-            turn: RollTurn { backend: word.into(), endpoints: accepted, ..RollTurn::default() },
-            own_word,
-            words: BTreeSet::new(),
+            turn: RollTurn { backend: selector.into(), endpoints: accepted, ..RollTurn::default() },
+            own_selector,
+            selectors: BTreeSet::new(),
             servers: meant.iter().map(|known| known.server.clone()).collect(),
             places: meant.iter().filter(|known| !known.server.is_dynamic).map(|it| place_of(it)).collect(),
             required: BTreeSet::new(),
@@ -157,7 +157,7 @@ impl<'a> Survey<'a> {
 
     /// The present addresses of a turn that was found in an earlier survey.
     pub(super) fn endpoints(&self, found: &FoundTurn, scope: &RollScope) -> Result<TurnEndpoints, Refusal> {
-        let mut servers = self.known.meant_by(&found.own_word);
+        let mut servers = self.known.meant_by(&found.own_selector);
         for (pool, name) in &found.places {
             servers.extend(self.known.named(name).into_iter().filter(|known| known.server.pool == *pool));
         }
@@ -251,18 +251,18 @@ impl<'a> Survey<'a> {
         if places.is_empty() { why } else { format!("{why} (reported by {})", listed(places)) }
     }
 
-    /// Adds the words for the turn's drain, and the other servers at its addresses.
+    /// Adds the selectors for the turn's drain, and the other servers at its addresses.
     fn add_twins(&self, found: &mut FoundTurn, meant: &[&KnownServer]) {
-        found.words.insert(found.own_word.clone());
+        found.selectors.insert(found.own_selector.clone());
         for twin in self.known.all().filter(|known| meant.iter().any(|own| own.is_at(known))) {
             if found.servers.insert(twin.server.clone()) {
-                found.words.insert(self.word_for(twin));
+                found.selectors.insert(self.selector_for(twin));
             }
         }
     }
 
-    /// The word that takes a server out, and no other machine.
-    fn word_for(&self, known: &KnownServer) -> String {
+    /// The selector that takes a server out, and no other machine.
+    fn selector_for(&self, known: &KnownServer) -> String {
         let server = &known.server;
         let scope = if server.is_dynamic {
             server.scopes().last()

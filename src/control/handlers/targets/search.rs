@@ -19,13 +19,13 @@ use crate::{
 pub(super) struct ServerSearch<'a> {
     pub(super) service: &'a Service,
     pub(super) fleet: &'a Fleet,
-    pub(super) words: &'a [String],
+    pub(super) selectors: &'a [String],
     pub(super) purpose: Purpose,
     pub(super) takes_out: TakesOut<'a>,
 }
 
 pub(super) struct FoundServers {
-    /// The servers that the words mean at any balancer or in the list, with all others of the same names.
+    /// The servers that the selectors mean at any balancer or in the list, with all others of the same names.
     pub(super) servers: KnownServers,
     /// The nodes whose answer is missing.
     pub(super) silent: BTreeSet<NodeId>,
@@ -35,7 +35,7 @@ pub(super) struct FoundServers {
 /// The answers to the questions that follow from an order's servers.
 #[derive(Default)]
 struct FollowUps {
-    /// The words and names whose servers have been asked for.
+    /// The selectors and names whose servers have been asked for.
     asked: BTreeSet<String>,
     namesakes: BTreeSet<PoolServer>,
     floors: FloorAnswers,
@@ -44,15 +44,16 @@ struct FollowUps {
 impl ServerSearch<'_> {
     pub(super) async fn run(&self) -> FoundServers {
         let cluster = self.service.cluster();
-        let mut answers = FollowUps { asked: self.words.iter().cloned().collect(), ..FollowUps::default() };
+        let mut answers =
+            FollowUps { asked: self.selectors.iter().cloned().collect(), ..FollowUps::default() };
         let ahead = async {
-            if self.fleet.must_ask_for_servers(cluster, self.words) {
-                let own = self.fleet.own_servers(self.words);
+            if self.fleet.must_ask_for_servers(cluster, self.selectors) {
+                let own = self.fleet.own_servers(self.selectors);
                 self.follow_up(&own, &self.names(&own), &mut answers).await;
             }
         };
         let ((mut servers, silent), ()) =
-            tokio::join!(self.fleet.servers_everywhere(cluster, self.words), ahead);
+            tokio::join!(self.fleet.servers_everywhere(cluster, self.selectors), ahead);
         let names = self.names(&servers);
         if !names.is_subset(&answers.asked) {
             self.follow_up(&servers, &names, &mut answers).await;
@@ -92,21 +93,21 @@ impl ServerSearch<'_> {
         answers.asked.extend(further);
     }
 
-    /// The targets of a new order if there are no other servers than these. A word that means none is taken for a name.
+    /// The targets of a new order if there are no other servers than these. A selector that means none is taken for a name.
     fn expected_targets(&self, servers: &BTreeSet<PoolServer>, names: &BTreeSet<String>) -> Vec<OrderTarget> {
         if !matches!(self.purpose, Purpose::Give { .. }) {
             return Vec::new();
         }
         let servers = self.with_list(servers.clone(), names);
         let mut targets = Vec::new();
-        for word in self.words {
-            let found = if names.contains(word) {
+        for selector in self.selectors {
+            let found = if names.contains(selector) {
                 Vec::new()
             } else {
-                targets_of(word, &servers, self.purpose).unwrap_or_default()
+                targets_of(selector, &servers, self.purpose).unwrap_or_default()
             };
             if found.is_empty() {
-                targets.push(OrderTarget::new(word.clone()));
+                targets.push(OrderTarget::new(selector.clone()));
             }
             targets.extend(found);
         }
@@ -115,17 +116,19 @@ impl ServerSearch<'_> {
         targets
     }
 
-    /// The names of these servers, and of the listed backends that the words mean.
+    /// The names of these servers, and of the listed backends that the selectors mean.
     fn names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
-        names.extend(self.words.iter().filter(|word| self.entry(word).address.is_some()).cloned());
-        // Only a word that is no name costs a search of the list.
-        let others: Vec<_> = self.words.iter().filter(|word| !names.contains(*word)).collect();
+        names
+            .extend(self.selectors.iter().filter(|selector| self.entry(selector).address.is_some()).cloned());
+        // Only a selector that is no name costs a search of the list.
+        let others: Vec<_> = self.selectors.iter().filter(|selector| !names.contains(*selector)).collect();
         if !others.is_empty() {
             names.extend(self.fleet.backends().select(|name, it| {
                 let mut servers =
                     it.entry.servers(name).into_iter().map(|server| KnownServer::new(server, &it.entry));
-                let is_meant = servers.any(|server| others.iter().any(|word| server.is_meant_by(word)));
+                let is_meant =
+                    servers.any(|server| others.iter().any(|selector| server.is_meant_by(selector)));
                 is_meant.then(|| name.to_owned())
             }));
         }

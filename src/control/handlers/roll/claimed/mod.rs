@@ -37,7 +37,7 @@ pub(in crate::control) struct ClaimedRoll {
     terms: RollTerms,
     scope: RollScope,
     claim: WrittenClaim,
-    /// The turns that have had room, by their word.
+    /// The turns that have had room, by their selector.
     turns: BTreeMap<String, BegunTurn>,
     /// The number of turns that have had room or were skipped.
     begun: usize,
@@ -79,19 +79,19 @@ impl ClaimedRoll {
         Ok(roll)
     }
 
-    pub(super) async fn step(&mut self, step: RollStep, word: &str) -> Result<RollAnswer, Refusal> {
+    pub(super) async fn step(&mut self, step: RollStep, selector: &str) -> Result<RollAnswer, Refusal> {
         let lost = self.claim.why_lost();
         let answer = match (step, &lost) {
             // These take nothing out and put nothing in that another roll could object to.
-            (RollStep::Withdraw, _) => self.withdraw(word)?,
-            (RollStep::InUse, _) => self.in_use(word).await?,
-            (RollStep::Review, _) => self.review(word).await?,
+            (RollStep::Withdraw, _) => self.withdraw(selector)?,
+            (RollStep::InUse, _) => self.in_use(selector).await?,
+            (RollStep::Review, _) => self.review(selector).await?,
             (_, Some(why)) => RollAnswer::stopped(why.clone()),
-            (RollStep::Room, None) => self.room(word).await?,
-            (RollStep::Drain, None) => self.drain(word)?,
-            (RollStep::Drained, None) => self.drained(word).await?,
-            (RollStep::Addresses, None) => self.addresses(word).await?,
-            (RollStep::Undrain, None) => self.undrain(word).await?,
+            (RollStep::Room, None) => self.room(selector).await?,
+            (RollStep::Drain, None) => self.drain(selector)?,
+            (RollStep::Drained, None) => self.drained(selector).await?,
+            (RollStep::Addresses, None) => self.addresses(selector).await?,
+            (RollStep::Undrain, None) => self.undrain(selector).await?,
             (RollStep::Renew, None) => RollAnswer::passed(),
         };
         if lost.is_none() {
@@ -100,7 +100,7 @@ impl ClaimedRoll {
         Ok(answer)
     }
 
-    async fn room(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+    async fn room(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let survey = Survey::take(&service).await?;
         if let Some(gap) = survey.gap(&self.claim.get().pools) {
@@ -109,7 +109,7 @@ impl ClaimedRoll {
         if let Some(answer) = self.stop_for_failed(&survey) {
             return Ok(answer);
         }
-        let Some(found) = survey.turn(word, &self.scope)? else {
+        let Some(found) = survey.turn(selector, &self.scope)? else {
             return Ok(self.skip("it has been removed"));
         };
         if let Some(gap) = found.gap() {
@@ -119,9 +119,11 @@ impl ClaimedRoll {
             return Ok(self.skip(why));
         }
         if let Some(pool) = found.pools().difference(&self.claim.get().pools).next() {
-            return Ok(RollAnswer::stopped(format!("{word} has joined pool {pool} since the roll began")));
+            return Ok(RollAnswer::stopped(format!(
+                "{selector} has joined pool {pool} since the roll began"
+            )));
         }
-        let targets = plan::resolve(&service, &found.words, Purpose::Give { force: false }).await?;
+        let targets = plan::resolve(&service, &found.selectors, Purpose::Give { force: false }).await?;
         if found.needs_room() {
             // The orders of the current turns may not have reached every balancer yet.
             let out =
@@ -141,7 +143,7 @@ impl ClaimedRoll {
             has_read_addresses: false,
             checked_at: self.begun,
         };
-        self.turns.insert(word.into(), turn);
+        self.turns.insert(selector.into(), turn);
         Ok(RollAnswer { turns, ..RollAnswer::passed() })
     }
 
@@ -151,10 +153,10 @@ impl ClaimedRoll {
     }
 
     /// Takes a backend out, for its deploy or because it has failed after its return.
-    fn drain(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
-        self.give_orders(&self.turn(word)?.targets)?;
+    fn drain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+        self.give_orders(&self.turn(selector)?.targets)?;
         let closing = self.close_after().map(Closing::begin);
-        let turn = self.turn_mut(word)?;
+        let turn = self.turn_mut(selector)?;
         turn.phase = TurnPhase::Out;
         turn.closing = closing;
         Ok(RollAnswer::passed())
@@ -173,18 +175,18 @@ impl ClaimedRoll {
         Ok(())
     }
 
-    async fn drained(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
-        if let Some(answer) = self.stop_if_undrained(word)? {
+    async fn drained(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+        if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
         let mut passed = RollAnswer::passed();
         let mut open = Vec::new();
         let strictness = Strictness { of_lost_nodes: true, of_old_workers: self.terms.strict };
-        for target in &self.turn(word)?.targets {
+        for target in &self.turn(selector)?.targets {
             let view = self.service.fleet()?.drains().status(&target.key);
             if !view.unconfirmed.is_empty() {
                 return Ok(RollAnswer::stopped(format!(
-                    "{} is lost, and may still send {word} requests: start its agent, or run phalanx forget if its \
+                    "{} is lost, and may still send {selector} requests: start its agent, or run phalanx forget if its \
                      balancer is gone",
                     listed(view.unconfirmed.iter().map(NodeId::as_str))
                 )));
@@ -202,13 +204,13 @@ impl ClaimedRoll {
         }
         if let Some((.., why)) = open.first() {
             let drains = open.iter().map(|(key, view, _)| (key.as_str(), view));
-            let Some(notes) = self.cut_short(word, drains.collect()).await? else {
+            let Some(notes) = self.cut_short(selector, drains.collect()).await? else {
                 return Ok(RollAnswer::waiting(why));
             };
             passed.is_cut_short = !notes.is_empty();
             passed.notes.extend(notes);
         }
-        if self.extend_drain(word).await? {
+        if self.extend_drain(selector).await? {
             return Ok(RollAnswer::waiting("it has got another backend"));
         }
         Ok(passed)
@@ -221,11 +223,11 @@ impl ClaimedRoll {
     /// Says what is open, if the time of `--then-close` is over and only open connections hold these drains.
     async fn cut_short(
         &mut self,
-        word: &str,
+        selector: &str,
         drains: Vec<(&str, &DrainView)>,
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
-        if !self.turn(word)?.closing.as_ref().is_some_and(Closing::is_near) || !fleet.is_current() {
+        if !self.turn(selector)?.closing.as_ref().is_some_and(Closing::is_near) || !fleet.is_current() {
             return Ok(None);
         }
         let seen = self.service.shared.everywhere.ask(fleet).await?;
@@ -233,7 +235,7 @@ impl ClaimedRoll {
             .iter()
             .map(|(key, view)| closing::still_open(key, view, &seen, self.terms.strict))
             .collect();
-        let closing = self.turn_mut(word)?.closing.as_mut();
+        let closing = self.turn_mut(selector)?.closing.as_mut();
         if closing.is_some_and(|closing| closing.is_over(notes.is_some())) {
             return Ok(notes.map(|notes| notes.concat()));
         }
@@ -241,29 +243,29 @@ impl ClaimedRoll {
     }
 
     /// Drains the backends that a turn's host has got meanwhile. Returns whether there are any.
-    async fn extend_drain(&mut self, word: &str) -> Result<bool, Refusal> {
-        let turn = self.turn(word)?;
-        let mut new = plan::resolve(&self.service, &turn.found.words, Purpose::Extend).await?;
+    async fn extend_drain(&mut self, selector: &str) -> Result<bool, Refusal> {
+        let turn = self.turn(selector)?;
+        let mut new = plan::resolve(&self.service, &turn.found.selectors, Purpose::Extend).await?;
         new.retain(|new| turn.targets.iter().all(|target| target.key != new.key));
         if new.is_empty() {
             return Ok(false);
         }
         let closing = self.close_after().map(Closing::begin);
-        let turn = self.turn_mut(word)?;
+        let turn = self.turn_mut(selector)?;
         turn.targets.extend_from_slice(&new);
         turn.closing = closing;
         self.give_orders(&new)?;
         Ok(true)
     }
 
-    async fn addresses(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
-        if let Some(answer) = self.stop_if_undrained(word)? {
+    async fn addresses(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+        if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
-        if !std::mem::replace(&mut self.turn_mut(word)?.has_read_addresses, true) {
+        if !std::mem::replace(&mut self.turn_mut(selector)?.has_read_addresses, true) {
             self.service.shared.everywhere.clear().await; // the reports are from before the deploy
         }
-        let found = &self.turn(word)?.found;
+        let found = &self.turn(selector)?.found;
         let survey = Survey::take(&self.service).await?;
         if let Some(gap) = survey.gap(&found.pools()) {
             return Ok(RollAnswer::waiting(gap));
@@ -277,28 +279,28 @@ impl ClaimedRoll {
         Ok(RollAnswer { turns, ..RollAnswer::passed() })
     }
 
-    async fn undrain(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
-        if let Some(answer) = self.stop_if_undrained(word)? {
+    async fn undrain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+        if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
-        self.end_orders(word)?;
-        self.turn_mut(word)?.phase = TurnPhase::Undrained;
+        self.end_orders(selector)?;
+        self.turn_mut(selector)?.phase = TurnPhase::Undrained;
         self.service.shared.everywhere.clear().await;
         Ok(RollAnswer::passed())
     }
 
-    fn withdraw(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
-        if self.turn(word)?.found.turn.standing == TurnStanding::Inherited {
+    fn withdraw(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+        if self.turn(selector)?.found.turn.standing == TurnStanding::Inherited {
             return Ok(RollAnswer::new(RollVerdict::Skipped, "an earlier roll has left it drained"));
         }
-        self.end_orders(word)?;
-        self.turns.remove(word);
+        self.end_orders(selector)?;
+        self.turns.remove(selector);
         Ok(RollAnswer::passed())
     }
 
     /// The answer that stops the roll if a backend that should be out lacks one of the roll's orders.
-    fn stop_if_undrained(&self, word: &str) -> Result<Option<RollAnswer>, Refusal> {
-        let turn = self.turn(word)?;
+    fn stop_if_undrained(&self, selector: &str) -> Result<Option<RollAnswer>, Refusal> {
+        let turn = self.turn(selector)?;
         if turn.phase != TurnPhase::Out {
             return Ok(None);
         }
@@ -312,8 +314,8 @@ impl ClaimedRoll {
     }
 
     /// Ends the roll's own orders for a turn.
-    fn end_orders(&self, word: &str) -> Result<(), Refusal> {
-        for OrderTarget { key, .. } in &self.turn(word)?.targets {
+    fn end_orders(&self, selector: &str) -> Result<(), Refusal> {
+        for OrderTarget { key, .. } in &self.turn(selector)?.targets {
             let line = OrderLine::undrain(key);
             self.service.fleet()?.drains().end(&self.own_order_keys(key)?)?;
             line.note_author(self.service.cluster(), &self.claim.get().author());
@@ -334,23 +336,23 @@ impl ClaimedRoll {
         self.terms.then_close.map(Duration::from_millis)
     }
 
-    fn turn(&self, word: &str) -> Result<&BegunTurn, String> {
-        self.turns.get(word).ok_or_else(|| no_turn(word))
+    fn turn(&self, selector: &str) -> Result<&BegunTurn, String> {
+        self.turns.get(selector).ok_or_else(|| no_turn(selector))
     }
 
-    fn turn_mut(&mut self, word: &str) -> Result<&mut BegunTurn, String> {
-        self.turns.get_mut(word).ok_or_else(|| no_turn(word))
+    fn turn_mut(&mut self, selector: &str) -> Result<&mut BegunTurn, String> {
+        self.turns.get_mut(selector).ok_or_else(|| no_turn(selector))
     }
 
     /// Renews the claim, with the roll's progress.
     fn share(&mut self) -> Result<(), Refusal> {
         let current = self.turns.iter().filter(|(_, turn)| turn.phase != TurnPhase::Done);
-        let backends = current.map(|(word, _)| word.clone()).collect();
+        let backends = current.map(|(selector, _)| selector.clone()).collect();
         let claim = RollClaim { is_running: true, backends, begun: self.begun, ..self.claim.get().clone() };
         Ok(self.claim.renew(claim)?)
     }
 }
 
-fn no_turn(word: &str) -> String {
-    format!("{} has no turn; ask for room first", shown::bare(word))
+fn no_turn(selector: &str) -> String {
+    format!("{} has no turn; ask for room first", shown::bare(selector))
 }

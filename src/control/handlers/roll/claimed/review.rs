@@ -17,14 +17,15 @@ use crate::{
 const RECHECKED_MAX: usize = 8;
 
 impl ClaimedRoll {
-    pub(super) async fn in_use(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+    pub(super) async fn in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let survey = Survey::take(&service).await?;
-        let phase = if self.turn(word)?.has_read_addresses { TurnPhase::OnTrial } else { TurnPhase::Done };
-        self.advance_if_used(word, &survey, phase)
+        let phase =
+            if self.turn(selector)?.has_read_addresses { TurnPhase::OnTrial } else { TurnPhase::Done };
+        self.advance_if_used(selector, &survey, phase)
     }
 
-    pub(super) async fn review(&mut self, word: &str) -> Result<RollAnswer, Refusal> {
+    pub(super) async fn review(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let survey = Survey::take(&service).await?;
         if let Some(gap) = survey.gap(&self.claim.get().pools) {
@@ -33,9 +34,9 @@ impl ClaimedRoll {
         if let Some(answer) = self.stop_for_failed(&survey) {
             return Ok(answer);
         }
-        let mut answer = self.advance_if_used(word, &survey, TurnPhase::Done)?;
+        let mut answer = self.advance_if_used(selector, &survey, TurnPhase::Done)?;
         if answer.verdict != RollVerdict::Waiting {
-            answer.turns = self.take_rechecks(word, &survey)?;
+            answer.turns = self.take_rechecks(selector, &survey)?;
         }
         Ok(answer)
     }
@@ -60,26 +61,26 @@ impl ClaimedRoll {
     /// Lets a turn enter `phase` once every balancer uses its backend. A backend that another order keeps out is forgotten.
     fn advance_if_used(
         &mut self,
-        word: &str,
+        selector: &str,
         survey: &Survey<'_>,
         phase: TurnPhase,
     ) -> Result<RollAnswer, Refusal> {
-        let turn = self.turn_mut(word)?;
+        let turn = self.turn_mut(selector)?;
         let answer = use_of(&turn.found, survey);
         match answer.verdict {
             RollVerdict::Passed => turn.phase = phase,
-            RollVerdict::Skipped => _ = self.turns.remove(word),
+            RollVerdict::Skipped => _ = self.turns.remove(selector),
             _ => {}
         }
         Ok(answer)
     }
 
     /// The earlier turns that have gone longest without a check, with their present addresses.
-    fn take_rechecks(&mut self, word: &str, survey: &Survey<'_>) -> Result<Vec<RollTurn>, Refusal> {
+    fn take_rechecks(&mut self, selector: &str, survey: &Survey<'_>) -> Result<Vec<RollTurn>, Refusal> {
         let most = if self.begun < self.claim.get().total { RECHECKED_MAX } else { usize::MAX };
         let is_earlier = |turn: &&mut BegunTurn| {
             turn.phase == TurnPhase::Done
-                && turn.found.turn.backend != word
+                && turn.found.turn.backend != selector
                 && survey.foreign_order(&turn.found.servers).is_none()
         };
         let mut earlier: Vec<_> = self.turns.values_mut().filter(is_earlier).collect();

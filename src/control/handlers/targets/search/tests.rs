@@ -52,8 +52,8 @@ impl TwoZones {
         Self { nodes, agents, _sockets: sockets }
     }
 
-    async fn order(&self, command: &str, word: &str) -> Result<Value, Refusal> {
-        let mut request = json!({ "command": command, "backend": word });
+    async fn order(&self, command: &str, selector: &str) -> Result<Value, Refusal> {
+        let mut request = json!({ "command": command, "backend": selector });
         if command == "weight" {
             request["weight"] = 0.into();
         }
@@ -66,13 +66,13 @@ impl TwoZones {
     }
 
     /// The whole round trips that pass before an order is written under `key`.
-    async fn round_trips(&self, command: &str, word: &str, key: &str) -> u128 {
+    async fn round_trips(&self, command: &str, selector: &str, key: &str) -> u128 {
         let fleet = &self.agents[0].0;
         let is_written =
             || !fleet.drains().status(key).orders.is_empty() || fleet.backends().get(key).is_some();
         let (answer, took) =
-            tokio::join!(self.order(command, word), self.nodes.until(word, |_| is_written()));
-        assert!(answer.is_ok(), "{command} {word}");
+            tokio::join!(self.order(command, selector), self.nodes.until(selector, |_| is_written()));
+        assert!(answer.is_ok(), "{command} {selector}");
         took.as_millis() / ROUND_TRIP.as_millis()
     }
 }
@@ -97,7 +97,7 @@ fn view_of(servers: &[&str]) -> BalancerView {
 
 #[tokio::test(start_paused = true)]
 async fn an_order_for_a_configured_server_is_written_after_one_round_trip() {
-    for (near, command, word, key) in [
+    for (near, command, selector, key) in [
         (SERVERS, "drain", "a", "a"),
         (SERVERS, "disable", "a", "a"),
         (SERVERS, "weight", "a", "a"),
@@ -106,7 +106,7 @@ async fn an_order_for_a_configured_server_is_written_after_one_round_trip() {
         (&[], "drain", "a", "a"),
     ] {
         let zones = TwoZones::start(near, SERVERS).await;
-        assert_eq!(zones.round_trips(command, word, key).await, 1, "{command} {word}");
+        assert_eq!(zones.round_trips(command, selector, key).await, 1, "{command} {selector}");
     }
 }
 
@@ -118,9 +118,9 @@ async fn an_address_that_only_far_balancers_have_takes_a_second_round_trip() {
 
 #[tokio::test(start_paused = true)]
 async fn a_far_floor_refuses_an_order_whether_or_not_its_targets_were_expected() {
-    for (far, word) in [("web/a 10.0.0.1:80", "a"), ("web/other 10.0.0.1:80", "10.0.0.1")] {
+    for (far, selector) in [("web/a 10.0.0.1:80", "a"), ("web/other 10.0.0.1:80", "10.0.0.1")] {
         let zones = TwoZones::start(SERVERS, &[far]).await;
-        assert!(matches!(zones.order("drain", word).await, Err(Refusal::Floor { .. })), "{word}");
+        assert!(matches!(zones.order("drain", selector).await, Err(Refusal::Floor { .. })), "{selector}");
     }
 }
 
