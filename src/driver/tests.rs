@@ -139,7 +139,7 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     assert!(next(0) < now + 60_000, "an earlier run of this handle had a wrong clock");
 }
 
-/// Reduced from seeds 2259 and 3240 of `simulate keys`: two runs in one epoch reuse dots, and a write is lost.
+/// Two runs in one epoch would reuse dots, and lose a write.
 #[tokio::test(start_paused = true)]
 async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_their_epochs() {
     let node = world(Weather::default()).node(1).await;

@@ -1,5 +1,5 @@
 //! Compares the encoding of each message with the bytes of the releases: `golden.txt` has those of wire version 1, and
-//! `golden-3d93a36e.txt` all others of that release. A build that differs cannot join older nodes, and needs a new wire version.
+//! `golden-0.1.1.txt` all others of that release. A build that differs cannot join older nodes, and needs a new wire version.
 //! `PHALANX_GOLDEN=write cargo test --lib golden` rewrites the files.
 
 use std::{collections::BTreeMap, fmt::Write as _};
@@ -208,8 +208,8 @@ fn the_bytes_of_version_1_are_what_they_were() {
 }
 
 #[test]
-fn the_other_bytes_of_3d93a36e_are_what_they_were() {
-    assert_golden(&others(), "golden-3d93a36e.txt", include_str!("golden-3d93a36e.txt"));
+fn the_other_bytes_of_0_1_1_are_what_they_were() {
+    assert_golden(&others(), "golden-0.1.1.txt", include_str!("golden-0.1.1.txt"));
 }
 
 #[test]

@@ -10,7 +10,7 @@
 //! next: ready
 //! old:  yours, once it has let go of the port, or answers to the node's name no more
 //! next: serving
-//! old:  the buckets of rate limits, up to the end of the stream. 3d93a36e and earlier neither send nor read them
+//! old:  the buckets of rate limits, up to the end of the stream. 0.1.1 and earlier neither send nor read them
 //! ```
 
 use std::{

@@ -26,7 +26,7 @@ const EXCEPTIONS_MAX: usize = 1_000;
 /// The unused backends that a record names, the failing ones first.
 const UNUSED_MAX: usize = 100;
 
-/// 3d93a36e writes and reads only the first three fields.
+/// 0.1.1 writes and reads only the first three fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BalancerRecord {

@@ -15,7 +15,7 @@ use crate::{
 };
 
 const LOAD: &str = "phalanx.backends";
-/// The question for margins that 3d93a36e asks and answers. It cannot tell a removal from a drain.
+/// The question for margins that 0.1.1 asks and answers. It cannot tell a removal from a drain.
 pub(super) const MARGINS: &str = "phalanx.margins";
 pub(super) const FLOOR: &str = "phalanx.floor";
 pub(super) const SERVERS: &str = "phalanx.servers";

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_3cd97aba_stay() {
+    fn the_bytes_of_0_1_2_stay() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
         let question: Question = rmp_serde::from_slice(released).unwrap();
         assert_eq!((question.format, &question.drained), (FORMAT, &["web-1".into()].into()));

@@ -15,7 +15,7 @@ pub(crate) struct Memory {
     format: u32,
     frozen: Option<bool>,
     obeyed: BTreeMap<String, Orders>,
-    /// Always empty. 3d93a36e needs the field.
+    /// Always empty. 0.1.1 needs the field.
     sizes: BTreeMap<String, usize>,
 }
 

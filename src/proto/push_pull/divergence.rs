@@ -328,7 +328,6 @@ mod tests {
     use super::*;
     use crate::proto::testing::lockstep::Lockstep;
 
-    /// Reduced from seeds 2923, 4218 and 4482 of `simulate keys`.
     #[test]
     fn a_lease_that_one_node_has_kept_after_its_tombstone_is_deleted() {
         let of = StateType::shared("routes");
@@ -351,7 +350,6 @@ mod tests {
         assert!(cluster.cores.iter().all(|core| core.get(&of, "key").is_none()));
     }
 
-    /// Reduced from seed 2614 of `simulate keys`.
     #[test]
     fn a_peer_that_has_missed_a_collected_tombstone_does_not_resend_the_record() {
         let of = StateType::shared("routes");

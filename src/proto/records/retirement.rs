@@ -144,7 +144,6 @@ mod tests {
     use super::*;
     use crate::proto::testing::support::{at, core};
 
-    /// Reduced from seed 1212172 of `simulate run`.
     #[test]
     fn a_clock_that_jumps_ahead_before_the_first_sweep_is_not_believed() {
         let (Protocol { mut retirement, store, .. }, now) = (core("a"), at(1_000));

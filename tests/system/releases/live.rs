@@ -50,7 +50,7 @@ fn run(desk: &Desk, program: &OsStr, line: &str, code: i32) -> String {
 fn knows(desk: &Desk, program: &OsStr, line: &str) -> bool {
     let name = line.split(' ').next().unwrap();
     let mut help = command(desk, program, &format!("{name} --help"));
-    help.arg0("phalanx"); // 3d93a36e shows no help if its path looks like a key
+    help.arg0("phalanx"); // 0.1.1 shows no help if its path looks like a key
     help.output().unwrap().status.success()
 }
 

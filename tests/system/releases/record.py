@@ -115,7 +115,7 @@ def template(release: int) -> str:
     """Prints every field of a listed backend, of one that has only an order, and of one that nobody knows."""
     lines = []
     for name in ["web-1", "ghost", "nobody"]:
-        # 3d93a36e has lost the name of a backend that nobody knows.
+        # 0.1.1 has lost the name of a backend that nobody knows.
         fields = [field for field in FIELDS if (release, name, field) != (3, "nobody", "name")]
         lines.append(" ".join(f'{field}={{{{ backends["{name}"].{field} }}}}' for field in fields))
     return "\n".join(lines) + "\n"

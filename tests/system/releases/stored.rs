@@ -27,22 +27,22 @@ const KEY_HEAD: &str = "308187020100301306072a8648ce3d020106082a8648ce3d03010704
 const KEY_MIDDLE: &str = "a144034200";
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_a471d00_hold() {
+async fn the_files_answers_and_flags_of_the_first_0_1_0_hold() {
     replay(include_str!("a471d00.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_4dc66b9_hold() {
+async fn the_files_answers_and_flags_of_the_second_0_1_0_hold() {
     replay(include_str!("4dc66b9.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_3d93a36e_hold() {
+async fn the_files_answers_and_flags_of_0_1_1_hold() {
     replay(include_str!("3d93a36e.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_3cd97aba_hold() {
+async fn the_files_answers_and_flags_of_0_1_2_hold() {
     replay(include_str!("3cd97aba.json")).await;
 }
 

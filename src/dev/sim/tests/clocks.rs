@@ -128,7 +128,6 @@ fn epoch_of(world: &World, node: &NodeId) -> u64 {
     world.process(node).core.local_node().epoch
 }
 
-/// Reduced from seed 945 of `simulate keys`.
 #[test]
 fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
     seeds(0..5, |world| {
@@ -168,7 +167,6 @@ fn agree_on_the_writes_of_the_wrong_epoch(world: &mut World) {
     assert!(world.all_read(&routes(), "replaced", Some("new")) && world.all_read(&routes(), "removed", None));
 }
 
-/// Reduced from seed 690 of `simulate keys`.
 #[test]
 fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
     for signed in [Signed::None, Signed::All] {

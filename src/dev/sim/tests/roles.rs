@@ -353,7 +353,6 @@ mod slow {
         seeds(0..4, |world| assert!(give_orders(world, secs(400)).orders > 0));
     }
 
-    /// Seed 1149 of `simulate roles`.
     #[test]
     fn holders_of_one_order_under_different_dots_vote_together() {
         seeds(1_149..1_150, |world| assert!(give_orders(world, secs(200)).revocations > 0));

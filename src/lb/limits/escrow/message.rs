@@ -193,7 +193,7 @@ mod tests {
     use crate::{dev::hex, lb::limits::rate::LimitMode};
 
     #[test]
-    fn the_bytes_of_3d93a36e_stay() {
+    fn the_bytes_of_0_1_1_stay() {
         let urgency = Urgency::Denying;
         let position = Position {
             home: 0.5,

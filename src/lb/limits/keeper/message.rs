@@ -189,7 +189,7 @@ mod tests {
     use crate::{dev::hex, lb::limits::rate::LimitMode};
 
     #[test]
-    fn the_bytes_of_3d93a36e_stay() {
+    fn the_bytes_of_0_1_1_stay() {
         let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
         let name = BucketName::new("login/alice", limit, true);
         let requests = vec![TokenRequest { name, spent: 1.0, age: 2.0, cost: Some(3) }];
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_3cd97aba_stay() {
+    fn the_bytes_of_0_1_2_stay() {
         let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
         let name = BucketName::new("login/alice", limit, true).half(1);
         let requests = vec![TokenRequest { name, spent: 1.0, age: 2.0, cost: None }];

@@ -18,7 +18,7 @@ use crate::NodeId;
 /// A number that names one run of a node with `Limits`.
 pub(crate) type RunId = u64;
 
-/// The part of a node's seat that concerns keepers. Seats of 4dc66b9 lack it.
+/// The part of a node's seat that concerns keepers. Seats of the second 0.1.0 lack it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Candidacy {
     pub(crate) is_seeded: bool,
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_candidacy_of_3cd97aba_announces_format_2() {
+    fn a_candidacy_of_0_1_2_announces_format_2() {
         let released = b"\x84\xa9is_seeded\xc3\xa9is_remote\xc2\xa5nodes\x06\xa6format\x02";
         let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6, format: 2 };
         assert_eq!(rmp_serde::from_slice::<Candidacy>(released).unwrap(), candidacy);

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_of_3cd97aba_is_read_and_written_alike() {
+    fn the_file_of_0_1_2_is_read_and_written_alike() {
         let released = br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
         let mut ledger = AddressLedger::restored(released);
         assert_eq!(ledger.saved(), released);
