@@ -14,7 +14,7 @@
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
 //! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`, `last_seen`,
-//!    `transitions`, `keeper`, `arrivals` and the other fields of `Running`
+//!    `transitions`, `participant`, `arrivals` and the other fields of `Running`
 
 pub(crate) mod core_clock;
 mod delivery;
@@ -64,7 +64,7 @@ pub(crate) use self::{
         threads::Threads,
     },
     lifecycle::{
-        participant::{DutyReply, KeeperDuties, KeeperDuty},
+        participant::{DutyReply, ParticipantDuties, ParticipantDuty},
         transitions::Transition,
     },
     running::Fallback,
@@ -116,7 +116,7 @@ pub(crate) struct Driver {
     providers: Arc<Providers>,
     last_seen: Mutex<LastSeen>,
     transitions: Mutex<Transitions>,
-    keeper: Mutex<lifecycle::participant::KeeperLink>,
+    participant: Mutex<lifecycle::participant::ParticipantLink>,
     channels: Arc<Channels>,
     settings: Mutex<Settings>,
     lifecycle: Lifecycle,
@@ -176,7 +176,7 @@ impl Driver {
             providers: Arc::default(),
             last_seen: Mutex::default(),
             transitions: Mutex::default(),
-            keeper: Mutex::default(),
+            participant: Mutex::default(),
             channels: Arc::new(Channels::new(Arc::clone(&threads))),
             threads,
             settings: Mutex::new(settings),

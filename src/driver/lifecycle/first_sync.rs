@@ -5,16 +5,16 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
 use crate::driver::{
-    Driver, KeeperDuty, TableInput, core_clock, delivery::providers::Providers, running::Running,
+    Driver, ParticipantDuty, TableInput, core_clock, delivery::providers::Providers, running::Running,
 };
 
 /// How long the first sync waits for providers to apply the state.
 const APPLY_MAX: Duration = Duration::from_secs(10);
-/// How long the first sync waits for the buckets of rate limits. A peer must not hold it up for ever.
-const BUCKETS_MAX: Duration = Duration::from_secs(600);
+/// How long the first sync waits for the participant. A peer must not hold it up for ever.
+const PARTICIPANT_MAX: Duration = Duration::from_secs(600);
 
 impl Running {
-    /// Marks the node as synced once its readers have applied the peers' state, and it has its buckets.
+    /// Marks the node as synced once its readers have applied the peers' state, and its participant is ready.
     pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peers: usize) {
         driver.watchers.notify_tables(&TableInput::Synced);
         let fed = mark_feeds(driver);
@@ -22,7 +22,7 @@ impl Running {
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
-        let buckets = driver.ask_keeper(KeeperDuty::Receive);
+        let ready = driver.ask_participant(ParticipantDuty::BecomeReady);
         self.spawn(async move {
             let report_page = || {
                 let run = run.upgrade()?;
@@ -33,7 +33,7 @@ impl Running {
                 tokio::task::yield_now().await;
             }
             await_readers(fed, &providers).await;
-            let _ = timeout(BUCKETS_MAX, buckets).await;
+            let _ = timeout(PARTICIPANT_MAX, ready).await;
             synced.send_replace(Some(peers));
         });
     }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{participant::KeeperDuty, stages::StopDuty, transitions::Transition};
+use super::{participant::ParticipantDuty, stages::StopDuty, transitions::Transition};
 use crate::{
     EventData, EventKind,
     driver::{Driver, QUIESCE_MAX, persistence::state_file, running::Running},
@@ -22,7 +22,7 @@ impl Driver {
         // Direct messages end with the run. The stop goes on even if this future is dropped meanwhile.
         let mut stop = PendingStop(Some(self));
         if self.run().is_some() {
-            let _ = self.ask_keeper(KeeperDuty::Flush).await;
+            let _ = self.ask_participant(ParticipantDuty::Flush).await;
         }
         stop.0 = None;
         self.lifecycle.ended(self.begin_stop()).await;
@@ -126,7 +126,7 @@ impl Driver {
     }
 }
 
-/// A stop that waits for the keeper of rate limits. Dropping it begins the stop at once.
+/// A stop that waits for the participant. Dropping it begins the stop at once.
 struct PendingStop<'a>(Option<&'a Arc<Driver>>);
 
 impl Drop for PendingStop<'_> {

@@ -10,7 +10,7 @@
 //! next: ready
 //! old:  yours, once it has let go of the port, or answers to the node's name no more
 //! next: serving
-//! old:  the buckets of rate limits, up to the end of the stream. 0.1.1 and earlier neither send nor read them
+//! old:  the participant's state, up to the end of the stream. 0.1.1 and earlier neither send nor read it
 //! ```
 
 use std::{
@@ -35,7 +35,7 @@ use super::runtime_check;
 use crate::{
     Error, EventData, EventKind, NodeId, Status,
     driver::{
-        Driver, KeeperDuty, QUIESCE_MAX, Started, Transition,
+        Driver, ParticipantDuty, QUIESCE_MAX, Started, Transition,
         persistence::state_file::{self, InitialState, SavedState},
         running::Running,
     },
@@ -47,8 +47,8 @@ use crate::{
 const GREETING: &str = "phalanx upgrade 1";
 /// Time limit for each read and write. A million records take seconds to save or load.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait for the buckets. The node serves by then, so a process that hangs must not hold up its program for long.
-const BUCKETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The wait for the participant's state. The node serves by then, so a process that hangs must not hold up its program for long.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
 const PORT_FREE: Duration = Duration::from_millis(500);
 const LINE_LEN_MAX: u64 = 1_024;
@@ -92,7 +92,7 @@ impl Predecessor {
         Ok(Some((old, saved, port)))
     }
 
-    /// Returns the process's buckets, if it has any.
+    /// Returns the state of the process's participant, if it has any.
     fn let_go(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.0, "serving") {
             tracing::warn!(
@@ -104,10 +104,10 @@ impl Predecessor {
             return None;
         }
         // macOS refuses this once the other end has closed, and the read then does not wait.
-        let _ = self.0.get_ref().set_read_timeout(Some(BUCKETS_TIMEOUT));
-        let mut buckets = Vec::new();
-        self.0.read_to_end(&mut buckets).ok()?;
-        Some(buckets).filter(|buckets| !buckets.is_empty())
+        let _ = self.0.get_ref().set_read_timeout(Some(EXPORT_TIMEOUT));
+        let mut exported = Vec::new();
+        self.0.read_to_end(&mut exported).ok()?;
+        Some(exported).filter(|exported| !exported.is_empty())
     }
 }
 
@@ -292,9 +292,9 @@ impl Driver {
         };
         let started = self.serve_until_asked(socket, initial).await?;
         if let Some(old) = old
-            && let Ok(Some(buckets)) = spawn_blocking(|| old.let_go()).await
+            && let Ok(Some(exported)) = spawn_blocking(|| old.let_go()).await
         {
-            let _ = self.ask_keeper(KeeperDuty::Import(buckets)).await;
+            let _ = self.ask_participant(ParticipantDuty::Import(exported)).await;
         }
         Ok(started)
     }
@@ -395,8 +395,8 @@ impl Driver {
         write_line(next, "yours")?;
         expect(next, "serving")?;
         run.retire(true); // peers know the new address by now
-        if let Ok(buckets) = self.ask_keeper(KeeperDuty::Export).blocking_recv() {
-            let _ = next.get_mut().write_all(&buckets); // an earlier release has closed the stream
+        if let Ok(exported) = self.ask_participant(ParticipantDuty::Export).blocking_recv() {
+            let _ = next.get_mut().write_all(&exported); // an earlier release has closed the stream
         }
         Ok(())
     }

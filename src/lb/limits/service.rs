@@ -23,7 +23,7 @@ use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
 use super::registry::{self, SeatRegistry, seat_type};
 use super::{clock::LimitClock, limited_keys};
-use crate::driver::{Driver, DutyReply, KeeperDuties, KeeperDuty, core_clock};
+use crate::driver::{Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
 use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine};
@@ -164,7 +164,7 @@ struct Worker {
     /// The run in which this node was seeded.
     seeded_run: Option<RunId>,
     replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
-    duties: KeeperDuties,
+    duties: ParticipantDuties,
     /// Holds up the node's sync until the node is seeded.
     sync: Option<DutyReply>,
     /// Holds up the node's leave until the flush has ended, or until this time.
@@ -185,7 +185,7 @@ impl Worker {
             keeper: KeeperProtocol::new(Arc::clone(&state.store)),
             seeded_run: None,
             replies: JoinSet::new(),
-            duties: driver.keeper_duties(),
+            duties: driver.participate(),
             sync: None,
             leave: None,
             state,
@@ -254,19 +254,19 @@ impl Worker {
         timeouts.into_iter().flatten().fold(self.next_report, Moment::min)
     }
 
-    fn begin_duty(&mut self, duty: KeeperDuty, reply: DutyReply) {
+    fn begin_duty(&mut self, duty: ParticipantDuty, reply: DutyReply) {
         let now = self.state.now();
         // The last reading may be from before the node's start, or before the leave of a peer.
         self.has_news = true;
         self.next_reading = now;
         match duty {
-            KeeperDuty::Receive => self.sync = Some(reply),
-            KeeperDuty::Flush => {
+            ParticipantDuty::BecomeReady => self.sync = Some(reply),
+            ParticipantDuty::Flush => {
                 self.keeper.flush(now);
                 self.leave = Some((reply, now + FLUSH_MAX));
             }
-            KeeperDuty::Export => _ = reply.send(self.state.store.export(now).encode()),
-            KeeperDuty::Import(bytes) => {
+            ParticipantDuty::Export => _ = reply.send(self.state.store.export(now).encode()),
+            ParticipantDuty::Import(bytes) => {
                 if let Some(message) = KeeperMessage::decode(&bytes) {
                     self.keeper.answer(None, message, now);
                 }
