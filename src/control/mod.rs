@@ -57,7 +57,6 @@ pub use self::{
 };
 use crate::{
     Cluster, ClusterView, Error, NodeStatus,
-    driver::Core,
     lb::{Fleet, LimitRules, fleet::BalancerRecords},
 };
 
@@ -348,8 +347,7 @@ impl Service {
 
     /// Whether a read of this node can stand for the cluster's state.
     fn is_current(&self) -> bool {
-        self.cluster().view() == ClusterView::Connected
-            && self.cluster().driver().read(Core::is_synced) == Some(true)
+        self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
     /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of two nodes counts as

@@ -27,6 +27,7 @@ mod monitoring;
 mod persistence;
 mod results;
 mod running;
+mod table_access;
 #[cfg(test)]
 mod tests;
 mod transport_host;
@@ -68,6 +69,7 @@ pub(crate) use self::{
         transitions::Transition,
     },
     running::Fallback,
+    table_access::{MemberValues, RecordEditor},
 };
 pub use self::{
     delivery::{
@@ -77,7 +79,7 @@ pub use self::{
     },
     results::{CloseInfo, Explanation, Started, Synced},
 };
-/// The core's types, for `Cluster` and the tables.
+/// The core's types, for `Cluster` and the maps. Tables use `table_access`.
 pub(crate) use crate::proto::{Presence, Protocol as Core, store::StoredWrite};
 use crate::{
     ClusterEvent, Config, Error, Identity, Membership, NodeId, NodeInfo, NodeStatus, StateType, Status,

@@ -20,11 +20,6 @@ use crate::{
 };
 
 impl Driver {
-    #[cfg(feature = "control")]
-    pub(crate) fn is_synced(&self) -> bool {
-        self.read(crate::proto::Protocol::is_synced) == Some(true)
-    }
-
     pub(crate) async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let mut synced = run.synced();

@@ -26,7 +26,7 @@ pub(crate) use self::{
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, list::SharedList, validate};
-use crate::driver::Core;
+use crate::driver::RecordEditor;
 use crate::{
     Cluster, Error, StateType, Subscription,
     types::built_in::BuiltIn,
@@ -336,11 +336,11 @@ impl Backends {
         }
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let past = self.0.look(|list| list.past(name));
-        let stamp = |core: &mut Core, now| {
-            let last = core.last_write(&StateType::shared(TYPE), name);
-            core.version_above(past.current(last.as_ref(), self.0.node()).latest(), last.as_ref(), now)
+        let stamp = |editor: &mut RecordEditor<'_>| {
+            let last = editor.last_write(&StateType::shared(TYPE), name);
+            editor.version_above(past.current(last.as_ref(), self.0.node()).latest(), last.as_ref())
         };
-        let version = driver.command(stamp).ok_or(Error::NotRunning)?;
+        let version = driver.edit_records(stamp).ok_or(Error::NotRunning)?;
         self.0.put(name, &Stamped::whole(backend.normalised(), version))
     }
 

@@ -38,7 +38,7 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         let value = Value::encode(entry)?;
         let driver = self.driver().ok_or(Error::NotRunning)?;
         let options = Options { ttl: None, urgent: true };
-        let written = driver.command(|protocol, now| protocol.broadcast(&of, name, value, options, now));
+        let written = driver.write_record(&of, name, value, options);
         let written = written.ok_or(Error::NotRunning)??;
         self.act(|logic, _, changes| logic.put(&written, changes));
         Ok(())
@@ -61,11 +61,7 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         }
         let of = self.look(|list| list.state_type.clone());
         let driver = self.driver().ok_or(Error::NotRunning)?;
-        let removed = driver.command(|protocol, now| {
-            protocol.check_grant(&of, now)?;
-            Ok::<_, Error>(protocol.remove(&of, name, now))
-        });
-        let removed = removed.ok_or(Error::NotRunning)??;
+        let removed = driver.remove_record(&of, name).ok_or(Error::NotRunning)??;
         if let Some(record) = &removed {
             self.act(|logic, _, changes| logic.remove(record, false, changes));
         }

@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
 
+mod core_access;
 mod docs;
 mod log_targets;
 #[path = "../support/skip.rs"]

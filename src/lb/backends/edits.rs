@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE};
-use crate::driver::Core;
+use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, validate};
 use crate::{Error, Options, StateType};
 
@@ -95,30 +95,27 @@ impl Backends {
         let pasts: Vec<_> = self.0.look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
         // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.
         let urgent = writes.iter().all(|write| !write.fields.is_empty());
-        let write = |core: &mut Core, now| {
-            core.check_grant(&of, now)?;
+        let write = |editor: &mut RecordEditor<'_>| {
+            editor.check_grant(&of)?;
             let mut records = Vec::with_capacity(writes.len());
             for (EntryWrite { name, new, fields, .. }, past) in writes.iter().zip(pasts) {
                 if fields.is_empty() {
-                    records.push(core.remove(&of, name, now));
+                    records.push(editor.remove(&of, name));
                     continue;
                 }
-                let last = core.last_write(&of, name);
+                let last = editor.last_write(&of, name);
                 let old = past.current(last.as_ref(), self.0.node());
-                let stamp = core.version_above(old.latest(), last.as_ref(), now);
+                let stamp = editor.version_above(old.latest(), last.as_ref());
                 let (value, options) = old.edited(fields, new, stamp).record()?;
                 // With the next version, a concurrent write of an earlier release wins, and so is seen and merged.
                 let version = last.filter(|last| !last.deleted).map(|last| last.version.saturating_add(1));
-                let mut put = |options| match version {
-                    Some(version) => core.write_at((&of, name), (version, value.clone()), options, now),
-                    None => core.broadcast(&of, name, value.clone(), options, now).map(Some),
-                };
+                let mut put = |options| editor.write(&of, name, value.clone(), version, options);
                 // A backlog refuses no urgent record.
                 records.push(put(Options { urgent, ..options }).or_else(|_| put(options))?);
             }
             Ok::<_, Error>(records)
         };
-        let records = driver.command(write).ok_or(Error::NotRunning)??;
+        let records = driver.edit_records(write).ok_or(Error::NotRunning)??;
         self.0.act(|list, _, changes| {
             for (write, record) in writes.iter().zip(records) {
                 match record {

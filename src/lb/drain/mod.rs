@@ -32,7 +32,7 @@ pub(super) use self::{
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE, validate};
-use crate::driver::{Core, Driver};
+use crate::driver::Driver;
 use crate::map::views::Views;
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};
 
@@ -329,12 +329,11 @@ impl Drains {
         let driver = self.sharing_driver()?;
         let id = orders::name_of((clock::entropy(), clock::entropy()));
         let key = orders::key_of(target, &id);
-        let write =
-            |protocol: &mut Core, now| protocol.replace(&StateType::DRAIN, old, (&key, value), options, now);
         // The feeder must not apply later changes before this write is noted. Readers stay unblocked, since the core
         // may wait for a signing key; the core never waits for a table.
         let pause_feeder = self.0.table.pause_feeder();
-        let written = driver.command(write).ok_or(Error::NotRunning)??;
+        let written = driver.replace_records(&StateType::DRAIN, old, (&key, value), options);
+        let written = written.ok_or(Error::NotRunning)??;
         // Add before removing, so that the target is never active in between.
         self.0.table.act(|logic, now, changes| {
             logic.put_order(&written, now, changes);
@@ -366,15 +365,11 @@ impl Drains {
     pub(crate) fn end(&self, keys: &[String]) -> Result<(), Error> {
         let driver = self.sharing_driver()?;
         if keys.is_empty() {
-            driver.command(|protocol, now| protocol.check_grant(&StateType::DRAIN, now)).transpose()?;
+            driver.check_grant(&StateType::DRAIN).transpose()?;
         }
         for key in keys {
             let _paused = self.0.table.pause_feeder();
-            let removed = driver.command(|protocol, now| {
-                protocol.check_grant(&StateType::DRAIN, now)?;
-                Ok::<_, Error>(protocol.remove(&StateType::DRAIN, key, now))
-            });
-            let removed = removed.ok_or(Error::NotRunning)??;
+            let removed = driver.remove_record(&StateType::DRAIN, key).ok_or(Error::NotRunning)??;
             if removed.is_some() {
                 self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
             }

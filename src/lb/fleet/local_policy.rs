@@ -6,7 +6,6 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 use std::time::Duration;
 
 use super::{Fleet, Inner};
-use crate::driver::Core;
 use crate::lb::drain::PROGRAM;
 use crate::lb::network;
 use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken};
@@ -165,10 +164,8 @@ impl Fleet {
         let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
         let value = Value::encode(&true)?;
         let options = Options { ttl: Some(WAIVER_LASTS), urgent: true };
-        let write = |core: &mut Core, now| {
-            core.broadcast(&BuiltIn::FloorWaiver.state_type(), name, value, options, now)
-        };
-        driver.command(write).ok_or(Error::NotRunning)??;
+        let written = driver.write_record(&BuiltIn::FloorWaiver.state_type(), name, value, options);
+        written.ok_or(Error::NotRunning)??;
         self.0.steering.act(|steering, now, changes| steering.waive(name, true, now, changes));
         Ok(())
     }

@@ -10,8 +10,7 @@ use tokio::task::JoinSet;
 use super::{Fleet, Inner, recount::COUNTS_WITHIN};
 use crate::lb::{BalancerView, external::UnusedCause, live_nodes::has_tables, steering::Taken};
 use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus, Status, driver::Driver, util::sync::lock,
-    wire::limits::DIRECT_LEN_MAX,
+    Cluster, DirectFault, Error, NodeId, NodeStatus, Status, util::sync::lock, wire::limits::DIRECT_LEN_MAX,
 };
 
 const LOAD: &str = "phalanx.backends";
@@ -56,19 +55,6 @@ fn out_of_reach(node: &NodeId, channel: &str, reason: String) -> Error {
         channel: channel.into(),
         fault: DirectFault::Unreachable { reason },
     }
-}
-
-/// The reason why no answer can come from a node, if the membership knows one.
-fn obstacle(driver: &Driver, node: &NodeId) -> Option<String> {
-    driver.read(|protocol| {
-        let member = protocol.node(node)?;
-        if let Some(helper) = member.reached_through {
-            return Some(format!("it is reached only through {helper}"));
-        }
-        let is_lost =
-            member.status == NodeStatus::Suspect && protocol.lost_zones().any(|zone| *zone == member.zone);
-        is_lost.then(|| "its zone does not answer".into())
-    })?
 }
 
 impl Inner {
@@ -170,7 +156,7 @@ impl Fleet {
                 let driver = Arc::clone(&asked);
                 let question = question.clone();
                 asking.spawn(async move {
-                    let answer = match obstacle(&driver, &node) {
+                    let answer = match driver.why_unreachable(&node) {
                         // Every order would otherwise wait the whole limit for an answer that cannot come.
                         Some(reason) => Err(out_of_reach(&node, channel, reason)),
                         None => driver.request(&node, channel, question, limit).await,

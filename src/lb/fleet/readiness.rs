@@ -1,7 +1,7 @@
 //! Says whether a fleet's tables are up to date, or at least fit to steer by.
 
 use super::Fleet;
-use crate::driver::{Core, Driver, Fallback};
+use crate::driver::{Driver, Fallback};
 use crate::lb::steering::Steering;
 use crate::{ClusterView, Status};
 
@@ -30,11 +30,10 @@ impl Fleet {
         if driver.status() != Status::Running || driver.is_stalled() {
             return false;
         }
-        if driver.read(Core::is_synced) != Some(true) {
-            let is_alone = driver.read(|core| core.nodes().len() == 1) == Some(true);
-            return is_alone && self.fallback(&driver) == Some(Fallback::Latest);
+        if !driver.is_synced() {
+            return driver.is_alone() && self.fallback(&driver) == Some(Fallback::Latest);
         }
-        driver.read(Core::view) == Some(ClusterView::Connected)
+        driver.cluster_view() == Some(ClusterView::Connected)
             && self.0.health.table().is_current()
             && self.0.circuits.table().is_current()
             && self.0.drains.table().is_current()
@@ -47,7 +46,7 @@ impl Fleet {
         let Some(driver) = self.0.steering.driver() else { return false };
         driver.status() == Status::Running
             && self.0.steering.look(Steering::is_whole)
-            && (self.is_frozen() || driver.read(Core::is_synced) == Some(true))
+            && (self.is_frozen() || driver.is_synced())
     }
 
     /// The saved state that the node has fallen back on, once the tables have applied it.

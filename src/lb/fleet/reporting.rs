@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex};
 
 use super::Fleet;
-use crate::driver::Core;
 use crate::lb::gauges::{self, FleetGauge, RecordedSeries};
 use crate::lb::limits::rules;
 use crate::{Cluster, NodeId, util::sync::lock};
@@ -24,7 +23,7 @@ impl Fleet {
     fn gauges(&self, node: &NodeId) -> Vec<FleetGauge> {
         let mut gauges = gauges::of_fleet(self);
         gauges.push(gauges::of_set_aside(node, &self.0.shown.rosters.set_aside()));
-        if let Some(types) = self.0.steering.driver().and_then(|driver| driver.read(Core::state_types)) {
+        if let Some(types) = self.0.steering.driver().and_then(|driver| driver.record_counts()) {
             let rules = types.get(&rules::TYPE.into()).copied().unwrap_or(0);
             gauges.push(FleetGauge::single("phalanx_limit_rules", "Rules of rate limits", rules));
         }

@@ -48,7 +48,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
     let options = Options { ttl: Some(2 * INTERVAL), urgent: false };
     if let Ok(value) = Value::encode(&Report { keys: keys.collect() }) {
         // If the core refuses the record, the next one makes up for it.
-        driver.command(|core, now| core.broadcast(&BuiltIn::Limited.state_type(), KEY, value, options, now));
+        driver.write_record(&BuiltIn::Limited.state_type(), KEY, value, options);
     }
 }
 

@@ -9,7 +9,7 @@ use super::escrow::message::NodeNumber;
 use super::escrow::seats::{Roster, Seat};
 use super::keeper::message::FORMAT;
 use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
-use crate::driver::{Core, Driver};
+use crate::driver::{Driver, MemberValues};
 use crate::lb::live_nodes::{Moment, has_tables};
 use crate::lb::registers::decode;
 use crate::{
@@ -89,9 +89,9 @@ impl SeatRegistry {
 
     /// Reads the roster. A stopped node keeps its last one, and a node with clustering disabled is a fleet of one.
     pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
-        let me = driver.node_id();
-        let is_running = driver.read(|core| self.read_from(core, &me)).is_some();
-        if !is_running {
+        if let Some(seats) = driver.member_values(&seat_type(), KEY, has_tables) {
+            self.read_from(seats, &driver.node_id());
+        } else {
             self.own = None;
             self.due = None;
             self.roster.is_synced = !driver.config().enabled;
@@ -109,7 +109,7 @@ impl SeatRegistry {
         let ttl = driver.dead_node_reclaim().saturating_add(2 * REFRESH);
         let written = Value::encode(&record).and_then(|value| {
             let options = Options { ttl: Some(ttl), urgent: true };
-            driver.command(|core, now| core.broadcast(&seat_type(), KEY, value, options, now)).transpose()
+            driver.write_record(&seat_type(), KEY, value, options).transpose()
         });
         self.due = Some(now + if written.is_ok() { REFRESH } else { Duration::from_millis(100) });
         if let Err(error @ Error::TooManyTypes { .. }) = written
@@ -124,26 +124,17 @@ impl SeatRegistry {
         }
     }
 
-    fn read_from(&mut self, core: &Core, me: &NodeId) {
-        let mut records = BTreeMap::new();
-        let mut page = Some(0);
-        while let Some(first) = page {
-            let (stored, next) = core.states_from(&seat_type(), first);
-            let seats = stored.into_iter().filter(|record| record.key == KEY);
-            records.extend(
-                seats.filter_map(|record| Some((record.source_node, decode::<Record>(&record.value).ok()?))),
-            );
-            page = next;
-        }
-        self.roster = Roster { is_synced: core.is_synced(), ..Roster::default() };
+    fn read_from(&mut self, seats: MemberValues, me: &NodeId) {
+        let MemberValues { values, members, matching: balancers, indirect, is_synced } = seats;
+        self.roster = Roster { is_synced, ..Roster::default() };
         self.nodes.clear();
         self.candidates = Candidates::default();
         self.has_old_seats = false;
         self.is_remote = false;
-        let balancers = core.presences(has_tables);
         let mut silent = Vec::new();
-        for (node, member) in core.presences(|_| true) {
-            let record = records.remove(&node).filter(|record| record.epoch >= member.epoch);
+        for (node, member) in members {
+            let record = values.get(&node).and_then(|value| decode::<Record>(value).ok());
+            let record = record.filter(|record| record.epoch >= member.epoch);
             let is_live = member.status == NodeStatus::Alive
                 || (member.status == NodeStatus::Suspect && !member.is_doubtful);
             let candidate = record.and_then(|record| record.candidate(&node, member.zone));
@@ -155,7 +146,7 @@ impl SeatRegistry {
                 _ if member.status == NodeStatus::Left => {}
                 Some(Record { seat, candidacy, .. }) if is_live => {
                     self.has_old_seats |= candidacy.is_none();
-                    self.is_remote |= core.node(&node).is_some_and(|peer| peer.reached_through.is_some());
+                    self.is_remote |= indirect.contains(&node);
                     self.roster.live.push(seat);
                     self.nodes.insert(seat.node, node);
                 }
@@ -186,5 +177,5 @@ impl SeatRegistry {
 
 /// Gives up this node's seat.
 pub(super) fn withdraw(driver: &Driver) {
-    driver.command(|core, now| core.remove(&seat_type(), KEY, now));
+    driver.edit_records(|editor| editor.remove(&seat_type(), KEY));
 }

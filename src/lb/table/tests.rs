@@ -16,7 +16,6 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use super::AttachedTable;
 use crate::{
     Authority, Cluster, Config, NodeId, Options, StateType, Value,
-    driver::Core,
     lb::{
         CircuitBreakers, CircuitState, Counters, Drain, Drains, Health, HealthRule, HealthRules,
         HealthStatus, HealthTable, health::HealthLogic,
@@ -137,10 +136,7 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     lines.lock().unwrap().clear();
     // As a node of another version may.
     let odd = Value::encode(&5).unwrap();
-    let write = |core: &mut Core, now| {
-        core.broadcast(&StateType::HEALTH, "c", odd, Options::default(), now).map(drop)
-    };
-    cluster.driver().command(write).unwrap().unwrap();
+    cluster.driver().write_record(&StateType::HEALTH, "c", odd, Options::default()).unwrap().unwrap();
     until("it is told that the value cannot be read", || !lines.lock().unwrap().is_empty()).await;
     assert!(lines.lock().unwrap().iter().all(|could_ask| *could_ask));
 }

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use super::{Shared, logic::TableLogic};
 use crate::{
     Error,
+    driver::Driver,
+    lb::registers::TableWrite,
     types::error::OneLine,
     util::sync::{lock, read, write},
 };
@@ -28,35 +30,10 @@ impl<H: TableLogic> Shared<H> {
             return Flush::Whole; // another table may be there by now
         }
         let writes = write(&self.logic).take_writes(self.link.now());
-        let mut refused = Vec::new();
-        let mut fault = None;
-        if let Some(driver) = self.link.driver() {
-            driver.command(|protocol, now| {
-                for write in writes.iter().filter(|write| driver.switch_off(&write.state_type).is_none()) {
-                    let of = &write.state_type;
-                    let key = write.key.as_str();
-                    let written = match (write.value.clone(), write.version) {
-                        (Some(value), None) => {
-                            protocol.broadcast(of, key, value, write.options, now).map(Some)
-                        }
-                        (Some(value), Some(at)) => {
-                            protocol.write_at((of, key), (at, value), write.options, now)
-                        }
-                        (None, _) => Ok(protocol.remove(of, key, now)),
-                    };
-                    match written {
-                        Err(Error::Overloaded { .. }) => refused.push(write),
-                        Err(error @ Error::TooManyTypes { .. }) => {
-                            refused.push(write);
-                            fault = Some(error);
-                        }
-                        // An operator's node repairs the entry.
-                        Ok(_) | Err(Error::Forbidden { .. }) => {}
-                        Err(error) => debug_assert!(false, "{of}/{key:?} was checked: {error}"),
-                    }
-                }
-            });
-        }
+        let (refused, fault) = match self.link.driver() {
+            Some(driver) => perform(&driver, &writes),
+            None => (Vec::new(), None),
+        };
         if refused.is_empty() {
             return if read(&self.logic).has_writes() { Flush::More } else { Flush::Whole };
         }
@@ -82,4 +59,31 @@ impl<H: TableLogic> Shared<H> {
             );
         }
     }
+}
+
+/// Performs writes in one step of the core. Returns those to repeat, and the error if an operator must act on it.
+fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> (Vec<&'a TableWrite>, Option<Error>) {
+    let mut refused = Vec::new();
+    let mut fault = None;
+    driver.edit_records(|editor| {
+        for write in writes.iter().filter(|write| driver.switch_off(&write.state_type).is_none()) {
+            let of = &write.state_type;
+            let key = write.key.as_str();
+            let written = match write.value.clone() {
+                Some(value) => editor.write(of, key, value, write.version, write.options),
+                None => Ok(editor.remove(of, key)),
+            };
+            match written {
+                Err(Error::Overloaded { .. }) => refused.push(write),
+                Err(error @ Error::TooManyTypes { .. }) => {
+                    refused.push(write);
+                    fault = Some(error);
+                }
+                // An operator's node repairs the entry.
+                Ok(_) | Err(Error::Forbidden { .. }) => {}
+                Err(error) => debug_assert!(false, "{of}/{key:?} was checked: {error}"),
+            }
+        }
+    });
+    (refused, fault)
 }

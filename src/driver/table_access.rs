@@ -1,0 +1,179 @@
+//! The reads and writes of the core that `lb` and `control` may use. `tests/tidy` keeps `Protocol` itself out of both.
+//!
+//! Each method takes the core's lock once. A read returns `None` if the node is not running, and a write also during a
+//! hand-over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Driver;
+use crate::{
+    ClusterView, Error, NodeId, NodeStatus, Options, StateType, SyncableState, Value,
+    proto::{Now, Presence, Protocol},
+};
+
+/// Each node's value under one key of a per-node type, and the membership at the same moment.
+pub(crate) struct MemberValues {
+    pub(crate) values: BTreeMap<NodeId, Value>,
+    pub(crate) members: BTreeMap<NodeId, Presence>,
+    /// The members whose tags match.
+    pub(crate) matching: BTreeMap<NodeId, Presence>,
+    /// The writers of `values` that this node reaches only through another member.
+    pub(crate) indirect: BTreeSet<NodeId>,
+    pub(crate) is_synced: bool,
+}
+
+/// Reads.
+impl Driver {
+    pub(crate) fn is_synced(&self) -> bool {
+        self.read(Protocol::is_synced) == Some(true)
+    }
+
+    pub(crate) fn cluster_view(&self) -> Option<ClusterView> {
+        self.read(Protocol::view)
+    }
+
+    /// Whether the node runs, and knows no other member in any status.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.read(|protocol| protocol.nodes().len()) == Some(1)
+    }
+
+    /// The reason why no direct answer can come from a node, if the membership knows one.
+    pub(crate) fn why_unreachable(&self, node: &NodeId) -> Option<String> {
+        self.read(|protocol| {
+            let member = protocol.node(node)?;
+            if let Some(helper) = member.reached_through {
+                return Some(format!("it is reached only through {helper}"));
+            }
+            let is_lost = member.status == NodeStatus::Suspect
+                && protocol.lost_zones().any(|zone| *zone == member.zone);
+            is_lost.then(|| "its zone does not answer".into())
+        })?
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(crate) fn record_counts(&self) -> Option<BTreeMap<StateType, usize>> {
+        self.read(Protocol::state_types)
+    }
+
+    /// The record or the tombstone under a key.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
+        self.read(|protocol| protocol.last_write(of, key))?
+    }
+
+    pub(crate) fn member_values(
+        &self,
+        of: &StateType,
+        key: &str,
+        tags_match: fn(&BTreeMap<String, String>) -> bool,
+    ) -> Option<MemberValues> {
+        self.read(|protocol| {
+            let mut found = MemberValues {
+                values: BTreeMap::new(),
+                members: protocol.presences(|_| true),
+                matching: protocol.presences(tags_match),
+                indirect: BTreeSet::new(),
+                is_synced: protocol.is_synced(),
+            };
+            let mut page = Some(0);
+            while let Some(first) = page {
+                let (records, next) = protocol.states_from(of, first);
+                for record in records.into_iter().filter(|record| record.key == key) {
+                    if protocol.node(&record.source_node).is_some_and(|node| node.reached_through.is_some()) {
+                        found.indirect.insert(record.source_node.clone());
+                    }
+                    found.values.insert(record.source_node, record.value);
+                }
+                page = next;
+            }
+            found
+        })
+    }
+}
+
+/// Writes.
+impl Driver {
+    /// Fails if this node's certificate does not allow it to write the type.
+    pub(crate) fn check_grant(&self, of: &StateType) -> Option<Result<(), Error>> {
+        self.command(|protocol, now| protocol.check_grant(of, now))
+    }
+
+    pub(crate) fn write_record(
+        &self,
+        of: &StateType,
+        key: &str,
+        value: Value,
+        options: Options,
+    ) -> Option<Result<SyncableState, Error>> {
+        self.command(|protocol, now| protocol.broadcast(of, key, value, options, now))
+    }
+
+    /// Writes a record, and removes those under the `old` keys in the same step.
+    pub(crate) fn replace_records(
+        &self,
+        of: &StateType,
+        old: &[String],
+        new: (&str, Value),
+        options: Options,
+    ) -> Option<Result<SyncableState, Error>> {
+        self.command(|protocol, now| protocol.replace(of, old, new, options, now))
+    }
+
+    /// Removes a record, if there is one. Fails without the grant for its type.
+    pub(crate) fn remove_record(
+        &self,
+        of: &StateType,
+        key: &str,
+    ) -> Option<Result<Option<SyncableState>, Error>> {
+        self.command(|protocol, now| {
+            protocol.check_grant(of, now)?;
+            Ok(protocol.remove(of, key, now))
+        })
+    }
+
+    /// Runs `edit` under the core's lock, so that no peer's record comes between its reads and its writes.
+    pub(crate) fn edit_records<R>(&self, edit: impl FnOnce(&mut RecordEditor<'_>) -> R) -> Option<R> {
+        self.command(|protocol, now| edit(&mut RecordEditor { protocol, now }))
+    }
+}
+
+/// Access to the records during one step of the core.
+pub(crate) struct RecordEditor<'a> {
+    protocol: &'a mut Protocol,
+    now: Now,
+}
+
+impl RecordEditor<'_> {
+    pub(crate) fn check_grant(&self, of: &StateType) -> Result<(), Error> {
+        self.protocol.check_grant(of, self.now)
+    }
+
+    /// The record or the tombstone under a key.
+    pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
+        self.protocol.last_write(of, key)
+    }
+
+    /// A version for a write that is to win over `version`, which was found in `record`.
+    pub(crate) fn version_above(&self, version: u64, record: Option<&SyncableState>) -> u64 {
+        self.protocol.version_above(version, record, self.now)
+    }
+
+    /// Writes a record with the given version, or else with the clock's next one. `None` if the stored record wins.
+    pub(crate) fn write(
+        &mut self,
+        of: &StateType,
+        key: &str,
+        value: Value,
+        version: Option<u64>,
+        options: Options,
+    ) -> Result<Option<SyncableState>, Error> {
+        match version {
+            Some(version) => self.protocol.write_at((of, key), (version, value), options, self.now),
+            None => self.protocol.broadcast(of, key, value, options, self.now).map(Some),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, of: &StateType, key: &str) -> Option<SyncableState> {
+        self.protocol.remove(of, key, self.now)
+    }
+}
