@@ -64,6 +64,16 @@ impl<'a> Slot<'a> {
         self.tenant.is_none() && self.is_usable()
     }
 
+    /// Whether the slot has its tenant's address, but is drained or in maintenance.
+    fn is_taken_out(&self) -> bool {
+        self.given.is_some() && self.row.order() != AdminState::Ready
+    }
+
+    /// Whether the slot takes no requests yet, although no check has failed.
+    fn awaits_check(&self) -> bool {
+        !self.traffic.is_open && !self.traffic.is_down
+    }
+
     fn fits(&self, target: &DesiredBackend) -> bool {
         self.tenant.as_ref() == Some(&target.name) && self.given.or(self.row.address()) == target.address
     }
@@ -182,32 +192,71 @@ impl SpareServers {
             held.entry(slot.tenant.clone()).or_default().push(at);
             self.left.insert(slot.row.place(), None);
         }
-        let claimed: BTreeSet<_> = homes.values().collect();
-        let mut spare: Vec<_> =
-            (0..slots.len()).filter(|at| slots[*at].is_free() && !claimed.contains(at)).collect();
+        let mut choice = SlotChoice::new(&slots, homes);
         let mut unplaced = Vec::new();
         for target in wanted {
             let mut own = held.remove(&Some(target.name.clone())).unwrap_or_default();
+            // Slots that still serve come first, and among them those with the right address.
             own.sort_by_key(|at| (slots[*at].given.is_none(), !slots[*at].fits(target)));
-            let first = own.first().copied();
             // A move would end a state that was set by hand, and gains nothing for a backend that is out.
-            let resting =
-                first.filter(|at| slots[*at].given.is_some() && slots[*at].row.order() != AdminState::Ready);
-            let home =
-                homes.get(&target.name).copied().filter(|at| slots[*at].is_free() || slots[*at].fits(target));
-            let fitting = own.iter().copied().find(|at| slots[*at].fits(target) && !claimed.contains(at));
-            let Some(best) = resting.or(home).or(fitting).or_else(|| spare.pop()).or(first) else {
+            if let Some(&current) = own.first()
+                && slots[current].is_taken_out()
+            {
+                self.left.remove(&slots[current].row.id);
+                continue;
+            }
+            let Some(best) = choice.take_best(&slots, target, &own) else {
                 unplaced.push(target.name.clone());
                 continue;
             };
-            if !slots[best].traffic.is_open && !slots[best].traffic.is_down && resting.is_none() {
-                self.left.extend(own.into_iter().map(|at| (slots[at].row.place(), slots[at].given)));
+            if slots[best].awaits_check() {
+                // The old slots serve the backend meanwhile.
+                for at in own {
+                    self.left.insert(slots[at].row.place(), slots[at].given);
+                }
             }
             self.left.remove(&slots[best].row.id);
             slots[best].tenant = Some(target.name.clone());
         }
         self.tenants.extend(slots.into_iter().map(|slot| (slot.row.place(), slot.tenant)));
         unplaced
+    }
+}
+
+/// Chooses among the slots of one section. A backend's *home* is the slot that the fleet's table gives it.
+struct SlotChoice<'a> {
+    homes: &'a BTreeMap<String, usize>,
+    /// The slots that are some backend's home.
+    reserved: BTreeSet<usize>,
+    /// The free slots that are not reserved.
+    spare: Vec<usize>,
+}
+
+impl<'a> SlotChoice<'a> {
+    fn new(slots: &[Slot<'_>], homes: &'a BTreeMap<String, usize>) -> Self {
+        let reserved: BTreeSet<_> = homes.values().copied().collect();
+        let spare = (0..slots.len()).filter(|at| slots[*at].is_free() && !reserved.contains(at)).collect();
+        Self { homes, reserved, spare }
+    }
+
+    /// Takes the best slot for a backend that holds the slots `own` now.
+    fn take_best(&mut self, slots: &[Slot<'_>], target: &DesiredBackend, own: &[usize]) -> Option<usize> {
+        if let Some(&home) = self.homes.get(&target.name)
+            && (slots[home].is_free() || slots[home].fits(target))
+        {
+            return Some(home);
+        }
+        // Until its home is free, the backend stays where it is in no other's way.
+        for &at in own {
+            if slots[at].fits(target) && !self.reserved.contains(&at) {
+                return Some(at);
+            }
+        }
+        if let Some(spare) = self.spare.pop() {
+            return Some(spare);
+        }
+        // The section is full, so the backend keeps its slot, even if that must change its address.
+        own.first().copied()
     }
 }
 

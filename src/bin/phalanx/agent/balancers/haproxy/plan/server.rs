@@ -101,6 +101,52 @@ impl ManagedServer {
         Self { gave, ..Self::default() }
     }
 
+    /// Appends the commands for one server and returns its differences. `is_new` after a start of HAProxy or the agent.
+    pub(super) fn settle(
+        &mut self,
+        row: &mut Row,
+        total: u64,
+        wish: &DesiredServer,
+        is_new: bool,
+        out: &mut Vec<SetServer>,
+    ) -> Vec<String> {
+        let is_added_again = total < self.total;
+        let has_new_wish = self.wish.as_ref() != Some(wish);
+        let is_news = has_new_wish || is_new || is_added_again;
+        self.total = total;
+        self.wish = Some(wish.clone());
+
+        // Both questions are about the server as it was found, before any command.
+        let owner = self.owner(row, wish, is_new);
+        let is_restored = is_new && self.was_in_service();
+
+        let mut differences = Vec::new();
+        // The address before the state, so that no request goes to the old one.
+        differences.extend(self.settle_address(row, wish, is_news, out));
+        // A check that was under way may still undo the order. That is no operator's wish, so the order is repeated.
+        let is_repeated = self.settle_agent_check(row, wish, out);
+        differences.extend(self.settle_weight(row, wish, is_news, out));
+        match owner {
+            StateOwner::Line => {}
+            StateOwner::StrictOperator => {
+                self.yield_to_operator();
+                differences.push(by_hand(row.order()).into());
+            }
+            StateOwner::LaxOperator if !is_news && !is_repeated => {
+                differences.push(by_hand(row.order()).into());
+            }
+            StateOwner::LaxOperator | StateOwner::Agent => self.give_state(row, wish.order, is_restored, out),
+        }
+        self.note_for_next_start(row, wish);
+        differences
+    }
+
+    /// Whether the server had an address from the agent, and was not in maintenance. An HAProxy that has just started would
+    /// take such a server for healthy, if only it had been able to restore it.
+    fn was_in_service(&self) -> bool {
+        self.gave.address.is_some() && self.gave.order != Some(AdminState::Maint)
+    }
+
     /// Appends the command for a server's address, and returns the difference if there is one.
     fn settle_address(
         &mut self,
@@ -153,56 +199,44 @@ impl ManagedServer {
         is_paused
     }
 
-    /// Appends the commands for one server and returns its differences. `is_new` after a start of HAProxy or the agent.
-    pub(super) fn settle(
+    /// Appends the command for a server's weight, and returns the difference if there is one.
+    fn settle_weight(
         &mut self,
         row: &mut Row,
-        total: u64,
         wish: &DesiredServer,
-        is_new: bool,
+        is_news: bool,
         out: &mut Vec<SetServer>,
-    ) -> Vec<String> {
-        let is_added_again = total < self.total;
-        let has_new_wish = self.wish.as_ref() != Some(wish);
-        self.total = total;
-        self.wish = Some(wish.clone());
-        let is_news = has_new_wish || is_new || is_added_again;
-        let owner = self.owner(row, wish, is_new);
-        // HAProxy has just started, and would take the server for healthy if only it had been able to restore it.
-        let is_restored = is_new && self.gave.address.is_some() && self.gave.order != Some(AdminState::Maint);
-        // The address before the state, so that no request goes to the old one.
-        let mut differences = Vec::from_iter(self.settle_address(row, wish, is_news, out));
-        // A check that was under way may still undo the order. That is no operator's wish, so the order is repeated.
-        let is_repeated = self.settle_agent_check(row, wish, out);
-        let weight = row.weight;
-        match step(weight, wish.weight, row.initial_weight, &mut self.gave.weight, is_news) {
-            Step::Keep => {}
-            Step::Give(weight) => out.push(ServerChange::Weight(weight).apply_to(row)),
-            Step::Differ => differences.push(format!("has the weight {weight}")),
-        }
-        match owner {
-            StateOwner::Line => {}
-            StateOwner::StrictOperator => {
-                // Otherwise the end of the operator's state would look as if the operator had undone the agent's.
-                if self.gave.order.is_some() {
-                    self.gave.order = Some(AdminState::Ready);
-                }
-                self.replaced = None;
-                differences.push(by_hand(row.order()).into());
+    ) -> Option<String> {
+        match step(row.weight, wish.weight, row.initial_weight, &mut self.gave.weight, is_news) {
+            Step::Keep => None,
+            Step::Give(weight) => {
+                out.push(ServerChange::Weight(weight).apply_to(row));
+                None
             }
-            StateOwner::LaxOperator if !is_news && !is_repeated => {
-                differences.push(by_hand(row.order()).into());
-            }
-            StateOwner::LaxOperator | StateOwner::Agent => self.give_state(row, wish.order, is_restored, out),
+            Step::Differ => Some(format!("has the weight {}", row.weight)),
         }
-        let gave = &mut self.gave;
-        gave.is_verdict = wish.is_verdict && gave.order == wish.order;
-        let is_moved = match (gave.address, gave.configured) {
-            (Some(address), Some(configured)) => address.ip() != configured.ip() && row.host_name().is_none(),
-            (address, _) => address.is_some() && gave.is_held,
-        };
-        gave.is_held = is_moved && (row.order() != AdminState::Maint || gave.is_verdict);
-        differences
+    }
+
+    /// Forgets the agent's state. Otherwise the end of the operator's state would look as if the operator had undone it.
+    fn yield_to_operator(&mut self) {
+        if self.gave.order.is_some() {
+            self.gave.order = Some(AdminState::Ready);
+        }
+        self.replaced = None;
+    }
+
+    /// Notes whether the server's state is for reasons of health, and whether the state file must hold it in maintenance.
+    fn note_for_next_start(&mut self, row: &Row, wish: &DesiredServer) {
+        self.gave.is_verdict = wish.is_verdict && self.gave.order == wish.order;
+        let starts_in_maintenance = row.order() == AdminState::Maint && !self.gave.is_verdict;
+        self.gave.is_held = self.would_start_at_wrong_address(row) && !starts_in_maintenance;
+    }
+
+    /// HAProxy restores the IP address only of a server that has a host name.
+    fn would_start_at_wrong_address(&self, row: &Row) -> bool {
+        let Some(given) = self.gave.address else { return false };
+        let Some(configured) = self.gave.configured else { return self.gave.is_held };
+        given.ip() != configured.ip() && row.host_name().is_none()
     }
 
     fn owner(&self, row: &Row, wish: &DesiredServer, is_new: bool) -> StateOwner {
