@@ -378,6 +378,7 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     // These wait for no condition: the soak and the comparison pace their writes, and others play a link or a device.
     let pacing = [
         "tools/src/bin/soak/rounds.rs",
+        "tools/src/bin/soak/workload.rs",
         "benches/peers/src/works/series.rs",
         "benches/peers/src/zones.rs",
         "tools/src/bin/bench/slow_key.rs",

@@ -7,8 +7,8 @@ use crate::{
     checks::Outage,
     node::Request,
     process::{LIMIT, Process},
-    rounds::{LONG_LIVED, Soak},
     sandbox::{self, HOSTS},
+    workload::{LONG_LIVED, Soak},
 };
 
 /// The node of this host has a new name after each restart, as a pod has.

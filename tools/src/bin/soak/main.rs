@@ -24,6 +24,8 @@ mod rounds;
 mod sandbox;
 #[cfg(unix)]
 mod tables;
+#[cfg(unix)]
+mod workload;
 
 use std::{process::ExitCode, time::Duration};
 
@@ -74,7 +76,7 @@ fn parse(args: &[&str]) -> Result<(Duration, u64)> {
 #[cfg(unix)]
 fn soak(length: Duration, seed: u64) -> Result<ExitCode> {
     sandbox::enter()?;
-    Ok(rounds::Soak::new(seed)?.run(length))
+    Ok(workload::Soak::new(seed)?.run(length))
 }
 
 #[cfg(not(unix))]
