@@ -1,5 +1,4 @@
-//! The methods of `Cluster` that read and write shared state. Writes to the built-in types are validated here, above
-//! the tables, which write through the driver.
+//! The methods of `Cluster` that read and write shared state. An attached table validates the writes to its types.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +7,7 @@ use serde::Serialize;
 use super::{Cluster, check_type};
 use crate::{
     Error, Holders, Options, Spread, StateStream, StateType, SyncableState, Value, WriteOptions,
-    driver::Core, lb::record_check, wire::limits,
+    driver::Core, types::drain_key, wire::limits,
 };
 
 /// Shared state.
@@ -267,7 +266,7 @@ impl Cluster {
             }
             if !record.deleted {
                 self.check_kind(&record.state_type)?;
-                self.check_value(&record.state_type, &record.key, &record.value)?;
+                self.driver().check_for_table(&record.state_type, &record.key, &record.value)?;
             }
         }
         Ok(())
@@ -305,7 +304,7 @@ impl Cluster {
         }
         let mut last = None;
         for order in self.states(&state_type) {
-            if record_check::is_order_for(key, &order.key)
+            if drain_key::is_order_for(key, &order.key)
                 && let Some(removed) = remove(&order.key)
             {
                 last = Some(removed);
@@ -456,17 +455,8 @@ impl Cluster {
         self.check_kind(&state_type)?;
         // Before any lock: it runs the caller's code.
         let value = Value::encode(value)?;
-        self.check_value(&state_type, &key, &value)?;
+        self.driver().check_for_table(&state_type, &key, &value)?;
         Ok((state_type, key, value))
-    }
-
-    /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its
-    /// own, the program decides on the format.
-    fn check_value(&self, state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-        if !self.driver().has_table(state_type) || self.driver().has_provider(state_type) {
-            return Ok(());
-        }
-        record_check::check(state_type, key, value)
     }
 
     fn check_key(&self, state_type: &StateType, key: &str) -> Result<(), Error> {

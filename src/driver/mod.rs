@@ -28,6 +28,7 @@ mod persistence;
 mod results;
 mod running;
 mod table_access;
+mod table_types;
 #[cfg(test)]
 mod tests;
 mod transport_host;
@@ -70,6 +71,7 @@ pub(crate) use self::{
     },
     running::Fallback,
     table_access::{MemberValues, RecordEditor},
+    table_types::{ANY_RECORD, RecordCheck},
 };
 pub use self::{
     delivery::{
@@ -112,7 +114,7 @@ pub(crate) struct Driver {
     peers: Arc<KnownPeers>,
     /// Held while the state file is written.
     writing: Arc<Mutex<()>>,
-    tables: Mutex<BTreeSet<StateType>>,
+    tables: Mutex<BTreeMap<StateType, RecordCheck>>,
     watchers: Arc<Watchers>,
     arrivals: Arc<ArrivalTimes>,
     providers: Arc<Providers>,
@@ -292,19 +294,5 @@ impl Driver {
         // If the node is not running, the next start announces them.
         self.command(|protocol, now| protocol.set_tags(tags.clone(), now));
         lock(&self.settings).tags = tags;
-    }
-
-    /// Reserves types for one table.
-    pub(crate) fn attach(&self, types: &[StateType]) -> Result<(), Error> {
-        let mut tables = lock(&self.tables);
-        if let Some(state_type) = types.iter().find(|state_type| tables.contains(state_type)) {
-            return Err(Error::TableAttached { state_type: state_type.to_string() });
-        }
-        tables.extend(types.iter().cloned());
-        Ok(())
-    }
-
-    pub(crate) fn detach(&self, types: &[StateType]) {
-        lock(&self.tables).retain(|state_type| !types.contains(state_type));
     }
 }

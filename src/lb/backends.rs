@@ -25,10 +25,10 @@ pub(crate) use self::{
     listing::{Author, EntryField, EntryOwner, Listing},
 };
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, list::SharedList, validate};
+use super::{Change, ChangeStream, list::SharedList, record_check, validate};
 use crate::driver::RecordEditor;
 use crate::{
-    Cluster, Error, StateType, Subscription,
+    Cluster, Error, StateType, Subscription, Value,
     types::built_in::BuiltIn,
     util::{human, shown},
 };
@@ -315,7 +315,11 @@ impl Backends {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(AttachedTable::attach(cluster, SharedList::new(TYPE, cluster.node_id()))?)))
+        Ok(Self(Arc::new(AttachedTable::attach(
+            cluster,
+            SharedList::new(TYPE, cluster.node_id()),
+            check_record,
+        )?)))
     }
 
     /// Adds or replaces a backend.
@@ -383,4 +387,10 @@ impl Backends {
     pub(super) fn table(&self) -> &AttachedTable<SharedList<Backend>> {
         &self.0
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected = r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
+    value.decode::<Backend>().map(drop).map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

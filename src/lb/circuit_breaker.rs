@@ -8,8 +8,8 @@ use super::live_nodes::{Live, rank};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register};
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, validate};
-use crate::{Cluster, Error, NodeId, StateType, Subscription, util::sync::DeferredLogs};
+use super::{Change, ChangeStream, record_check, validate};
+use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::sync::DeferredLogs};
 
 /// Whether requests pass. The order is that of severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -281,7 +281,7 @@ impl CircuitBreakers {
     pub fn attach_with(cluster: &Cluster, rule: CircuitRule) -> Result<Self, Error> {
         rule.check()?;
         let logic = Observations::new(Circuits(rule), cluster.node_id());
-        Ok(Self(Arc::new(AttachedTable::attach(cluster, logic)?)))
+        Ok(Self(Arc::new(AttachedTable::attach(cluster, logic, check_record)?)))
     }
 
     /// Opens this node's breaker for a target, for `period`; after it the breaker is closed unless it was
@@ -396,6 +396,13 @@ impl CircuitBreakers {
     pub(super) fn table(&self) -> &AttachedTable<Observations<Circuits>> {
         &self.0
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected =
+        r#"{"state":"open","period_ms":30000}, "half-open" or "closed", as phalanx::lb::Breaker has it"#;
+    record_check::reads::<Breaker>(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }
 
 #[cfg(test)]

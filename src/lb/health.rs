@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{duty::HealthLogic, judge::Judge};
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, validate};
+use super::{Change, ChangeStream, record_check, registers::decode, validate};
 use crate::driver::{Driver, Publishable, Subscribers};
-use crate::{Cluster, Error, NodeId, Subscription, util::clock};
+use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// Whether a target is up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -424,7 +424,11 @@ impl HealthTable {
         let sink = Box::new(move |targets: Vec<_>| subscribers.publish(Turns(targets.into())));
         let checks = HealthLogic::new(rules, cluster.node_id(), sink);
         let judge = Arc::clone(&checks.observations.rules);
-        Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, checks)?, judge, turns })))
+        Ok(Self(Arc::new(Inner {
+            table: AttachedTable::attach(cluster, checks, check_record)?,
+            judge,
+            turns,
+        })))
     }
 
     /// Reports the result of a check; call it after every check. A new status replaces this node's previous report
@@ -626,4 +630,24 @@ impl HealthTable {
     pub(super) fn judge(&self) -> &Arc<Judge> {
         &self.0.judge
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected = r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#;
+    read_strictly(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
+}
+
+/// Tables read an unrecognised status as `Unknown`; in a local write it is a typo.
+fn read_strictly(value: &Value) -> Result<(), Error> {
+    #[derive(Deserialize)]
+    struct Named {
+        status: String,
+    }
+    let read = decode::<Health>(value)?;
+    let Named { status } = decode(value)?;
+    if read.status == HealthStatus::Unknown && status != "unknown" {
+        return Err(Error::Decode { source: format!("there is no status {status:?}").into() });
+    }
+    Ok(())
 }

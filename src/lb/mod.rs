@@ -98,7 +98,7 @@ pub(crate) mod live_nodes;
 mod network;
 pub(crate) mod observations;
 mod pool;
-pub(crate) mod record_check;
+mod record_check;
 pub(crate) mod registers;
 #[cfg(all(feature = "control", unix))]
 pub(crate) mod roll_claim;

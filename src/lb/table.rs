@@ -13,7 +13,7 @@ pub use self::changes::{Change, ChangeStream};
 use self::writes::Flush;
 pub(crate) use self::{changes::Changes, logic::TableLogic};
 use super::live_nodes::{Live, Moment};
-use crate::driver::{Driver, Subscribers};
+use crate::driver::{Driver, RecordCheck, Subscribers};
 use crate::map::feed::{Feed, FeedLink, Follower, ROOM};
 use crate::map::views::Views;
 use crate::util::sync::{lock, read, write};
@@ -52,12 +52,12 @@ struct Shared<H: TableLogic> {
 
 impl<H: TableLogic> AttachedTable<H> {
     /// Attaches the logic and feeds it the cluster's current records.
-    pub(super) fn attach(cluster: &Cluster, logic: H) -> Result<Self, Error> {
+    pub(super) fn attach(cluster: &Cluster, logic: H, check: RecordCheck) -> Result<Self, Error> {
         let driver = cluster.driver();
         let types = logic.types();
         let views = logic.views();
         let node = driver.node_id();
-        driver.attach(&types)?;
+        driver.attach(&types, check)?;
         let shared = Arc::new(Shared {
             link: FeedLink::new(driver),
             absence: logic.absence(),

@@ -2,6 +2,7 @@
 
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "`for_command` exports it"))]
 pub(crate) mod built_in;
+pub(crate) mod drain_key;
 pub(crate) mod error;
 pub(crate) mod event;
 pub(crate) mod grants;

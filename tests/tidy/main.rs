@@ -25,7 +25,7 @@ const VOCABULARY: [&str; 2] = ["types", "util"];
 
 /// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`. A module that is listed
 /// itself has rules of its own.
-const MAY_USE: [(&str, &[&str]); 22] = [
+const MAY_USE: [(&str, &[&str]); 21] = [
     ("util", &[]),
     ("types", &["wire::limits"]), // the bounds of a value
     ("wire", &[]),
@@ -40,7 +40,6 @@ const MAY_USE: [(&str, &[&str]); 22] = [
     ("cluster", &["driver", "map", "config", "identity", "statistics", "wire::limits"]),
     ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
     ("cluster::doctor", &["config", "identity", "net::reachability", "driver::identity"]), // what a start would find, without starting
-    ("cluster::state", &["driver", "wire::limits", "lb::record_check"]), // what tables can read
     ("lb", &["cluster", "driver", "map", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
     ("control", &["cluster", "driver", "lb", "config"]),   // asks a cluster and its tables, and orders
     ("testing", &["cluster", "config", "identity", "net"]),
@@ -594,7 +593,7 @@ mod each_check_fires {
             ("src/lb/health.rs", "use crate::wire::codec;", "lb must not use wire::codec"),
             ("src/lb/health.rs", "use crate::*;", "crate::* is neither"),
             ("src/lb/health.rs", "use crate::made_up::X;", "crate::made_up is neither"),
-            ("src/cluster/mod.rs", "use crate::lb::record_check;", "cluster must not use lb::record_check"),
+            ("src/cluster/state.rs", "use crate::lb::record_check;", "cluster must not use lb::record_check"),
             ("src/misc.rs", "", "misc is no part on the map"),
             (
                 "src/wire/mod.rs",

@@ -76,10 +76,6 @@ impl Setup {
 }
 
 impl Driver {
-    pub(crate) fn has_table(&self, state_type: &StateType) -> bool {
-        lock(&self.tables).contains(state_type)
-    }
-
     pub(in crate::driver) fn setup(&self) -> Arc<Setup> {
         Arc::clone(&read(&self.setup))
     }

@@ -15,9 +15,9 @@ pub(crate) use self::flow::Claim;
 pub use self::flow::{Flow, FlowKey, FlowProtocol};
 pub(crate) use self::ownership::Flows;
 use self::shards::SHARDS;
-use super::{Change, ChangeStream, table::AttachedTable, validate};
+use super::{Change, ChangeStream, record_check, table::AttachedTable, validate};
 use crate::driver::{Publishable, Subscribers};
-use crate::{Cluster, Error, NodeId, Subscription, util::clock};
+use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// How a [`Conntrack`] shares flows.
 ///
@@ -200,7 +200,7 @@ impl Conntrack {
         let publisher = Arc::clone(&handovers);
         let sink = Box::new(move |flows: Vec<_>| publisher.publish(Handovers::Flows(flows.into())));
         let logic = Flows::new(rules, cluster.node_id(), sink).salted(clock::entropy());
-        Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, logic)?, handovers })))
+        Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, logic, check_record)?, handovers })))
     }
 
     /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another node, and `false`
@@ -321,4 +321,14 @@ impl Conntrack {
     pub fn stats(&self) -> ConntrackStats {
         self.0.table.look(Flows::stats)
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected = "what phalanx::lb::Conntrack writes";
+    let read = match FlowKey::from_key(key) {
+        Some(_) => Claim::from_value(value).map(drop),
+        None => Err(Error::Decode { source: "its key is not a flow key".into() }),
+    };
+    read.map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

@@ -12,9 +12,9 @@ use super::live_nodes::{Live, Moment};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, TableLogic};
-use super::{Change, ChangeStream, validate};
+use super::{Change, ChangeStream, record_check, validate};
 use crate::map::views::Views;
-use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, util::sync::DeferredLogs};
+use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, Value, util::sync::DeferredLogs};
 
 /// One node's part of a counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -270,7 +270,7 @@ impl Counters {
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let logic = Counted::new(cluster.node_id());
         let windows = Arc::clone(&logic.windows);
-        Ok(Self(Arc::new(Attached { table: AttachedTable::attach(cluster, logic)?, windows })))
+        Ok(Self(Arc::new(Attached { table: AttachedTable::attach(cluster, logic, check_record)?, windows })))
     }
 
     /// Sets this node's part of a level.
@@ -388,4 +388,11 @@ mod tests {
         fleet.until("the last count arrives", |_| there.sum("c") == 7).await;
         assert_eq!(there.sum("b"), 0);
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected = r#"{"value":12}, as phalanx::lb::CounterPart has it"#;
+    record_check::reads::<CounterPart>(value)
+        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

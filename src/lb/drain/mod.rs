@@ -23,17 +23,17 @@ pub use self::evidence::{
     BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused, UnusedCause,
 };
 pub(crate) use self::orders::{Drained, Progress};
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use self::orders::{key_of, name_of};
 pub(super) use self::{
     open_counts::{Locals, PROGRAM},
-    orders::{EarlierLoad, TARGET_LEN_MAX, parts_of},
+    orders::EarlierLoad,
     program::Count,
 };
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, live_nodes::ABSENCE, validate};
+use super::{Change, ChangeStream, live_nodes::ABSENCE, record_check, validate};
 use crate::driver::Driver;
 use crate::map::views::Views;
+use crate::types::drain_key;
+pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};
 
 /// The least time that is left to a repeated order.
@@ -305,7 +305,11 @@ impl Drains {
         let logic = Drained::new(cluster.node_id(), rules.absence).doubting_leavers(rules.doubts_leavers);
         let asked = logic.asked();
         let locals = logic.locals();
-        Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, logic)?, asked, locals })))
+        Ok(Self(Arc::new(Inner {
+            table: AttachedTable::attach(cluster, logic, check_record)?,
+            asked,
+            locals,
+        })))
     }
 
     /// Starts draining a target and returns the order. It replaces earlier orders for the target and keeps their
@@ -327,8 +331,8 @@ impl Drains {
         let value = Value::encode(&drain)?;
         let options = Options { ttl: drain.time_left(), urgent: true };
         let driver = self.sharing_driver()?;
-        let id = orders::name_of((clock::entropy(), clock::entropy()));
-        let key = orders::key_of(target, &id);
+        let id = drain_key::name_of((clock::entropy(), clock::entropy()));
+        let key = drain_key::key_of(target, &id);
         // The feeder must not apply later changes before this write is noted. Readers stay unblocked, since the core
         // may wait for a signing key; the core never waits for a table.
         let pause_feeder = self.0.table.pause_feeder();
@@ -574,4 +578,15 @@ impl Drains {
             [logic.keys(target), stored]
         })
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    if *of == StateType::DRAIN_PROGRESS {
+        let expected = "what phalanx::lb::Drains writes";
+        return record_check::reads::<Progress>(value)
+            .map_err(|cause| record_check::refusal(of, key, &cause, expected));
+    }
+    let expected = r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
+    record_check::reads::<Drain>(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

@@ -17,11 +17,9 @@ use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
 use crate::lb::table::{Changes, TableLogic};
 use crate::map::views::Views;
-use crate::wire::limits;
+use crate::types::drain_key::{key_of, parts_of};
 use crate::{NodeId, StateChange, StateType, SyncableState};
 
-/// Separates target and order name in a key.
-const DIVIDER: char = '#';
 /// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers or requests that
 /// would go on without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
 const OF_NODE: &str = "#balancers";
@@ -122,27 +120,6 @@ pub(crate) struct Drained {
 const COUNT: Duration = Duration::from_secs(1);
 /// A backend that is not listed is forgotten after one or two of these periods without a request.
 const SWEEP: Duration = Duration::from_secs(15 * 60);
-/// An order's name is 128 random bits, so that a restarted node does not reuse one.
-const NAME_LEN: usize = 32;
-/// How long a target's name may be, so that its orders' keys can be written.
-pub(in crate::lb) const TARGET_LEN_MAX: usize = limits::KEY_LEN_MAX - NAME_LEN - 1;
-
-pub(crate) fn name_of(chance: (u64, u64)) -> String {
-    format!("{:016x}{:016x}", chance.0, chance.1)
-}
-
-pub(crate) fn key_of(target: &str, name: &str) -> String {
-    format!("{target}{DIVIDER}{name}")
-}
-
-/// Splits a key into target and order name. The name is empty for an order written as a plain record.
-pub(in crate::lb) fn parts_of(key: &str) -> (&str, &str) {
-    let is_name = |name: &str| name.len() == NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    match key.rsplit_once(DIVIDER) {
-        Some((target, name)) if !target.is_empty() && is_name(name) => (target, name),
-        _ => (key, ""),
-    }
-}
 
 impl Drained {
     pub(crate) fn new(me: NodeId, absence: Duration) -> Self {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use crate::lb::steering::{Memory, Steering};
 use crate::lb::table::{AttachedTable, Changes, TableHandle};
 use crate::util::{files, sync::lock};
-use crate::{Cluster, Error, Subscription, types::error::OneLine};
+use crate::{Cluster, Error, Subscription, driver::ANY_RECORD, types::error::OneLine};
 
 pub(super) struct MemoryFile {
     path: PathBuf,
@@ -32,7 +32,7 @@ pub(super) fn attach(
     mut steering: Steering,
     path: Option<PathBuf>,
 ) -> Result<(AttachedTable<Steering>, Option<Arc<MemoryFile>>), Error> {
-    let Some(path) = path else { return Ok((AttachedTable::attach(cluster, steering)?, None)) };
+    let Some(path) = path else { return Ok((AttachedTable::attach(cluster, steering, ANY_RECORD)?, None)) };
     let decode = |bytes: Vec<u8>| Memory::decode(&bytes).map_err(io::Error::other);
     match files::read(&path).and_then(decode) {
         Ok(memory) => steering.restore(memory, std::time::Duration::ZERO, &mut Changes::new(false)),
@@ -42,7 +42,7 @@ pub(super) fn attach(
             return Err(Error::file("read", &path, error, remedy));
         }
     }
-    let table = AttachedTable::attach(cluster, steering)?;
+    let table = AttachedTable::attach(cluster, steering, ANY_RECORD)?;
     let file = MemoryFile { path, steering: table.handle(), last_save: Mutex::default() };
     Ok((table, Some(Arc::new(file))))
 }

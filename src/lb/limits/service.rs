@@ -23,7 +23,7 @@ use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
 use super::registry::{self, SeatRegistry, seat_type};
 use super::{clock::LimitClock, limited_keys};
-use crate::driver::{Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock};
+use crate::driver::{ANY_RECORD, Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
 use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine};
@@ -87,7 +87,7 @@ pub(super) struct LimitService {
 impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
         let clock = LimitClock::new(core_clock::paused());
-        driver.attach(&[seat_type()])?;
+        driver.attach(&[seat_type()], ANY_RECORD)?;
         let read = |channel| driver.read_channel(channel).inspect_err(|_| driver.detach(&[seat_type()]));
         let inbox = [read(CHANNEL)?, read(message::CHANNEL)?];
         let wake = Arc::new(Notify::new());

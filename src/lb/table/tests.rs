@@ -16,6 +16,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use super::AttachedTable;
 use crate::{
     Authority, Cluster, Config, NodeId, Options, StateType, Value,
+    driver::ANY_RECORD,
     lb::{
         CircuitBreakers, CircuitState, Counters, Drain, Drains, Health, HealthRule, HealthRules,
         HealthStatus, HealthTable, health::HealthLogic,
@@ -127,7 +128,7 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a rule with a fault")));
     let checks =
         HealthLogic::new(HealthRules { rule, ..HealthRules::default() }, cluster.node_id(), Box::new(drop));
-    let table = Arc::new(AttachedTable::attach(&cluster, checks).unwrap());
+    let table = Arc::new(AttachedTable::attach(&cluster, checks, ANY_RECORD).unwrap());
     let lines = Arc::default();
     let layer = Asks(Arc::clone(&table), Arc::clone(&lines));
     let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));

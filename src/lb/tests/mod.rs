@@ -7,6 +7,7 @@ mod converge;
 mod foreign;
 mod many;
 mod model;
+mod record_checks;
 mod rules;
 
 use std::sync::Arc;

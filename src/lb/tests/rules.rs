@@ -13,12 +13,13 @@ use crate::{
         circuit_breaker::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
         counters::Counted,
-        drain::{Drain, DrainState, Drained, key_of, name_of},
+        drain::{Drain, DrainState, Drained},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
         live_nodes::{ABSENCE, Live, LiveNode, Liveness, Moment, Sight, chosen},
         observations::Observations,
         table::{Changes, TableLogic},
     },
+    types::drain_key::{key_of, name_of},
 };
 
 pub(super) fn order(target: &str, number: usize) -> String {

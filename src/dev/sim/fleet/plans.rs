@@ -6,10 +6,8 @@ use super::{BACKENDS, Condition, SimFleet, acts};
 use crate::{
     Options, StateType, Value,
     dev::sim::World,
-    lb::{
-        drain::{Drain, key_of, name_of},
-        table::Changes,
-    },
+    lb::{drain::Drain, table::Changes},
+    types::drain_key::{key_of, name_of},
 };
 
 /// A scheduled event. Hosts and backends are given by index.

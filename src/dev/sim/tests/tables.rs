@@ -12,10 +12,11 @@ use crate::{
     lb::{
         circuit_breaker::{Breaker, CircuitState},
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
-        drain::{Drain, key_of, name_of},
+        drain::Drain,
         health::{Health, HealthStatus},
         table::{Changes, TableLogic as _},
     },
+    types::drain_key::{key_of, name_of},
     wire::message::WireRecord,
 };
 

@@ -20,7 +20,9 @@ use crate::lb::table::{AttachedTable, TableLogic};
 use crate::lb::{Change, ChangeStream};
 use crate::util::shown;
 use crate::util::sync::{read, write};
-use crate::{Cluster, Error, Subscription, SyncableState, types::built_in::BuiltIn};
+use crate::{
+    Cluster, Error, StateType, Subscription, SyncableState, Value, lb::record_check, types::built_in::BuiltIn,
+};
 
 /// The type of the rules' records.
 pub(crate) const TYPE: &str = BuiltIn::LimitRule.name();
@@ -257,7 +259,7 @@ impl LimitRules {
         let index = Arc::<RwLock<Index>>::default();
         let follower = Arc::clone(&index);
         list.views().follow(move |name, rule| write(&follower).set(name, rule));
-        Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list)?), index })
+        Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list, check_record)?), index })
     }
 
     /// Adds or replaces a rule. Buckets that are [charged](LimitRule::charge) through it keep what was used.
@@ -329,4 +331,11 @@ impl LimitRules {
     pub fn unreadable(&self) -> u64 {
         self.table.look(TableLogic::unreadable)
     }
+}
+
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected = r#"{"keys":"ip/*","rate":"100/s burst 50"}, as phalanx::lb::LimitRule has it"#;
+    let read = check_name(key).and_then(|()| record_check::reads::<LimitRule>(value));
+    read.map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

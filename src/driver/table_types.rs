@@ -1,0 +1,38 @@
+//! Reserves types for the tables that are attached to a node, and lets each table validate the program's writes to them.
+
+use super::Driver;
+use crate::{Error, StateType, Value, util::sync::lock};
+
+/// Refuses a key and a value that a table could not read.
+pub(crate) type RecordCheck = fn(&StateType, &str, &Value) -> Result<(), Error>;
+
+/// The check of a table that refuses nothing.
+pub(crate) const ANY_RECORD: RecordCheck = |_, _, _| Ok(());
+
+impl Driver {
+    /// Reserves types for one table.
+    pub(crate) fn attach(&self, types: &[StateType], check: RecordCheck) -> Result<(), Error> {
+        let mut tables = lock(&self.tables);
+        if let Some(state_type) = types.iter().find(|state_type| tables.contains_key(state_type)) {
+            return Err(Error::TableAttached { state_type: state_type.to_string() });
+        }
+        for state_type in types {
+            tables.insert(state_type.clone(), check);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn detach(&self, types: &[StateType]) {
+        lock(&self.tables).retain(|state_type, _| !types.contains(state_type));
+    }
+
+    /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its
+    /// own, the program decides on the format.
+    pub(crate) fn check_for_table(&self, of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+        let check = lock(&self.tables).get(of).copied();
+        match check {
+            Some(check) if !self.has_provider(of) => check(of, key, value),
+            _ => Ok(()),
+        }
+    }
+}
