@@ -1,5 +1,5 @@
 //! A cluster of one system: most nodes in this process, some in processes of their own. Starts them, waits for them, and
-//! hears what they tell; measures nothing itself.
+//! collects their observations; measures nothing itself.
 
 use std::{
     sync::{
@@ -14,9 +14,9 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     Failure,
-    apart::Apart,
+    child_node::ChildNode,
     machine,
-    systems::{self, Ear, Listens, Node, Setup, System, Told},
+    systems::{self, Node, Observation, Observer, Reporting, Setup, System},
     zones::{self, Zones},
 };
 
@@ -25,26 +25,26 @@ use crate::{
 pub struct Shape {
     pub nodes: usize,
     /// The last so many have processes of their own, so that they can be killed.
-    pub apart: usize,
+    pub children: usize,
     /// All start at the same moment, as soon as the first is there. Otherwise one after the other, over a gossip interval
     /// at least: those that start together tick together.
     pub at_once: bool,
     pub quiet: bool,
-    pub listens: Listens,
+    pub reporting: Reporting,
 }
 
 pub struct Fleet {
     /// They go before the runtime that they run on.
     pub nodes: Vec<Box<dyn Node>>,
     /// Of each node in this process, by its number.
-    pub ears: Vec<Ear>,
+    pub observers: Vec<Observer>,
     pub begun: Instant,
     home: tempfile::TempDir,
     system: System,
     shape: Shape,
     port: u16,
-    news: Receiver<Told>,
-    tells: Sender<Told>,
+    news: Receiver<Observation>,
+    observations: Sender<Observation>,
     zones: Option<Arc<Zones>>,
     /// One for each zone.
     runtimes: Vec<Runtime>,
@@ -72,17 +72,17 @@ impl Fleet {
     fn start_in(zones: Option<&Arc<Zones>>, system: System, shape: Shape) -> Result<Self, Failure> {
         let home = tempfile::tempdir()?;
         systems::prepare(system, home.path(), shape.nodes + 1)?; // one more may join
-        let (tells, news) = channel();
+        let (observations, news) = channel();
         let mut fleet = Self {
             nodes: Vec::new(),
-            ears: Vec::new(),
+            observers: Vec::new(),
             begun: Instant::now(),
             home,
             system,
             shape,
             port: NEXT_PORT.fetch_add(PORTS, SeqCst),
             news,
-            tells,
+            observations,
             zones: zones.cloned(),
             runtimes: Vec::new(),
         };
@@ -121,7 +121,7 @@ impl Fleet {
     }
 
     fn start_nodes(&mut self) -> Result<(), Failure> {
-        let here = self.shape.nodes - self.shape.apart;
+        let here = self.shape.nodes - self.shape.children;
         self.begun = Instant::now();
         let pause = self.system.gossip_interval() / u32::try_from(here)?;
         let pace = if here > PACED.0 { PACED.1 } else { Duration::ZERO };
@@ -130,9 +130,9 @@ impl Fleet {
             let zone = self.enter_zone_of(number)?;
             let runtime = &self.runtimes[zone];
             let setup = self.setup(number);
-            let ear = Ear::new(&setup, self.tells.clone());
-            self.ears.push(ear.clone());
-            let node = systems::start(setup, ear);
+            let observer = Observer::new(&setup, self.observations.clone());
+            self.observers.push(observer.clone());
+            let node = systems::start(setup, observer);
             if self.shape.at_once && number > 0 {
                 starting.push(runtime.spawn(node));
                 continue;
@@ -147,21 +147,21 @@ impl Fleet {
             self.nodes.push(self.runtimes[0].block_on(node)??);
         }
         for number in here..self.shape.nodes {
-            let node = self.apart(number)?;
+            let node = self.start_child(number)?;
             self.nodes.push(node);
         }
         Ok(())
     }
 
     /// Starts a node that can be killed. A server has a process of its own as it is.
-    fn apart(&self, number: usize) -> Result<Box<dyn Node>, Failure> {
+    fn start_child(&self, number: usize) -> Result<Box<dyn Node>, Failure> {
         let setup = self.setup(number);
-        let ear = Ear::new(&setup, self.tells.clone());
+        let observer = Observer::new(&setup, self.observations.clone());
         let zone = self.enter_zone_of(number)?;
         if self.nodes[0].process().is_some() {
-            return self.runtimes[zone].block_on(systems::start(setup, ear));
+            return self.runtimes[zone].block_on(systems::start(setup, observer));
         }
-        let node = Apart::new(&setup, ear)?;
+        let node = ChildNode::new(&setup, observer)?;
         node.start()?;
         Ok(Box::new(node))
     }
@@ -169,21 +169,21 @@ impl Fleet {
     /// Starts the last node again after a kill. Returns whether all see it within the limit.
     pub fn restart_last(&mut self, limit: Duration) -> Result<bool, Failure> {
         let last = self.nodes.len() - 1;
-        self.nodes[last] = self.apart(last)?;
+        self.nodes[last] = self.start_child(last)?;
         Ok(self.until_all_see(self.nodes.len(), limit))
     }
 
     /// The processes of the nodes that are never killed: the servers, or else this one.
     pub fn processes(&self) -> Vec<u32> {
         let servers: Vec<_> =
-            self.nodes[..self.ears.len()].iter().filter_map(|node| node.process()).collect();
+            self.nodes[..self.observers.len()].iter().filter_map(|node| node.process()).collect();
         if servers.is_empty() { vec![std::process::id()] } else { servers }
     }
 
     /// A process for one more node, which does not run yet.
-    pub fn newcomer(&self) -> Result<Apart, Failure> {
+    pub fn newcomer(&self) -> Result<ChildNode, Failure> {
         let setup = self.setup(self.shape.nodes);
-        Apart::new(&setup, Ear::new(&setup, self.tells.clone()))
+        ChildNode::new(&setup, Observer::new(&setup, self.observations.clone()))
     }
 
     fn setup(&self, number: usize) -> Setup {
@@ -194,7 +194,7 @@ impl Fleet {
             port: self.port,
             home: self.home.path().into(),
             quiet: self.shape.quiet,
-            listens: self.shape.listens,
+            reporting: self.shape.reporting,
             has_zones: self.zones.is_some(),
         }
     }
@@ -227,18 +227,18 @@ impl Fleet {
         Ok(())
     }
 
-    /// Hears what is told until `enough` says so, or the limit is over; whether it was enough.
-    pub fn listen(&self, limit: Duration, mut enough: impl FnMut(&Told) -> bool) -> bool {
+    /// Takes observations until `enough` says so, or the limit is over; whether it was enough.
+    pub fn listen(&self, limit: Duration, mut enough: impl FnMut(&Observation) -> bool) -> bool {
         let end = Instant::now() + limit;
-        while let Ok(told) = self.news.recv_timeout(end.saturating_duration_since(Instant::now())) {
-            if enough(&told) {
+        while let Ok(observation) = self.news.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            if enough(&observation) {
                 return true;
             }
         }
         false
     }
 
-    /// Lets time pass, and forgets what is told meanwhile.
+    /// Lets time pass, and drops the observations of that time.
     pub fn rest(&self, span: Duration) {
         self.listen(span, |_| false);
     }

@@ -13,14 +13,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::Failure;
 
 /// A command that runs in a network and among processes of its own, and takes all of them with it when it ends.
-const APART: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
+const ISOLATED: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 /// The same for those who are not root, where that is allowed.
-const APART_AS_USER: [&str; 2] = ["--user", "--map-root-user"];
+const ISOLATED_AS_USER: [&str; 2] = ["--user", "--map-root-user"];
 
-/// What goes before a command to run it apart; `None` where the system does not allow that.
-pub fn apart() -> Option<Vec<&'static str>> {
-    let as_root = [&["unshare"], &APART[..]].concat();
-    let as_user = [&["unshare"], &APART_AS_USER[..], &APART].concat();
+/// The prefix that runs a command in namespaces of its own; `None` where the system does not allow that.
+pub fn isolation() -> Option<Vec<&'static str>> {
+    let as_root = [&["unshare"], &ISOLATED[..]].concat();
+    let as_user = [&["unshare"], &ISOLATED_AS_USER[..], &ISOLATED].concat();
     let is_allowed = |words: &Vec<&str>| {
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg("true").stdout(Stdio::null()).stderr(Stdio::null());

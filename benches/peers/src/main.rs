@@ -2,12 +2,12 @@
 //! to run it. Measures, and decides nothing for the library.
 //!
 //! `options` what is asked for · `plan` the cases in their order · `works` what is measured · `systems` who is measured ·
-//! `pressure` more than can be followed · `fleet`, `apart` nodes in this process, and in their own · `zones` far links ·
+//! `pressure` more than can be followed · `fleet`, `child_node` nodes in this process, and in their own · `zones` far links ·
 //! `machine` counters · `measures`, `report` the page
 
 #![expect(clippy::disallowed_methods, reason = "it measures real time")]
 
-mod apart;
+mod child_node;
 mod fleet;
 mod machine;
 mod measures;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let done = match words.first().map(String::as_str) {
         Some("case") => works::carry_out(&words[1..]),
-        Some("node") => apart::serve(&words[1..]),
+        Some("node") => child_node::serve(&words[1..]),
         Some("pressure") => pressure(&words[1..]),
         Some("--help" | "help") => {
             print!("{HELP}");

@@ -86,8 +86,8 @@ fn spans(case: &Case) -> (u64, u64) {
 /// Runs everything that was asked for, and writes what there is after each round.
 pub fn run(options: &mut Options) -> Result<(), Failure> {
     let missing = options.systems.extract_if(.., |system| !systems::is_installed(*system)).collect();
-    let apart = machine::apart();
-    let cases = cases(options, apart.is_some());
+    let isolation = machine::isolation();
+    let cases = cases(options, isolation.is_some());
     let minutes = options.rounds as u64 * cases.iter().map(|case| spans(case).0).sum::<u64>() / 60;
     eprintln!("{} cases, {} rounds: about {minutes} minutes", cases.len(), options.rounds);
     if options.only_lists {
@@ -96,13 +96,14 @@ pub fn run(options: &mut Options) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    let mut results = Results::new(options, missing, apart.is_some());
+    let mut results = Results::new(options, missing, isolation.is_some());
     for round in 1..=options.rounds {
         let are_together =
             |one: &Case, next: &Case| options.only_table && mostly_waits(one) && one.works == next.works;
         for together in cases.chunk_by(are_together) {
-            let (begun, apart) = (Instant::now(), apart.as_deref().unwrap_or_default());
-            let running: Vec<_> = together.iter().map(|case| begin(case, apart)).collect::<Result<_, _>>()?;
+            let (begun, isolation) = (Instant::now(), isolation.as_deref().unwrap_or_default());
+            let running: Vec<_> =
+                together.iter().map(|case| begin(case, isolation)).collect::<Result<_, _>>()?;
             for (case, child) in together.iter().zip(running) {
                 let fault = finish(case, child, round, &mut results)?;
                 let said = fault.as_ref().map_or(String::new(), |fault| format!(": {fault}"));
@@ -126,11 +127,11 @@ fn mostly_waits(case: &Case) -> bool {
 }
 
 /// Starts a case, which is killed at its limit.
-fn begin(case: &Case, apart: &[&str]) -> Result<Child, Failure> {
+fn begin(case: &Case, isolation: &[&str]) -> Result<Child, Failure> {
     let patience = if case.works[0].is_of_life() { fleet::patience(case.size) } else { 1 };
     let limit = Duration::from_secs(spans(case).1) * patience;
     let mut command = Command::new("timeout");
-    command.args(["--signal=KILL", &limit.as_secs().to_string()]).args(apart);
+    command.args(["--signal=KILL", &limit.as_secs().to_string()]).args(isolation);
     command.arg(std::env::current_exe()?).arg("case").args(case.words()).stdin(Stdio::null());
     Ok(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
 }

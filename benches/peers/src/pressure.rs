@@ -11,7 +11,7 @@ use crate::{
     Failure,
     fleet::{Fleet, Shape},
     machine,
-    systems::{Listens, Node, System},
+    systems::{Node, Reporting, System},
     works::rate::NODES,
 };
 
@@ -37,7 +37,8 @@ struct Seen {
 
 /// Runs it, with the rate that is kept up with.
 pub fn run(sustained: u64) -> Result<(), Failure> {
-    let shape = Shape { nodes: NODES, apart: 0, at_once: false, quiet: false, listens: Listens::Counts };
+    let shape =
+        Shape { nodes: NODES, children: 0, at_once: false, quiet: false, reporting: Reporting::Counts };
     let fleet = Fleet::formed(System::ALL[0], shape)?;
     fleet.rest(Duration::from_secs(5));
     let written = AtomicU64::new(0);
@@ -109,8 +110,9 @@ fn look(
     let now = Instant::now();
     let before = steps.back().copied().unwrap_or((0, begun));
     steps.push_back((written, now));
-    let heard = fleet.ears[1..].iter().map(crate::systems::Ear::heard).min().unwrap_or_default();
-    while steps.front().is_some_and(|(step, _)| *step <= heard) {
+    let received =
+        fleet.observers[1..].iter().map(crate::systems::Observer::received).min().unwrap_or_default();
+    while steps.front().is_some_and(|(step, _)| *step <= received) {
         steps.pop_front();
     }
     let behind = steps.front().map_or(Duration::ZERO, |(_, at)| now - *at);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    Ear, Node, Setup, key,
+    Node, Observer, Setup, key,
     server::{ServerNode, ServerProcess, read_lines, when_open},
     value,
 };
@@ -25,7 +25,7 @@ pub(super) fn program() -> Option<PathBuf> {
     path.exists().then_some(path)
 }
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let dir = setup.home.join(setup.name());
     let path = dir.join("agent.toml");
     fs::write(&path, config(setup))?;
@@ -39,7 +39,7 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     reader.write_all(line(&json!({ "command": "watch", "state_type": "updates" })).as_bytes()).await?;
     tokio::spawn(read_lines(reader, move |line| {
         if let Some((_, from_key)) = line.split_once(r#""key":""#) {
-            ear.message(from_key.as_bytes());
+            observer.message(from_key.as_bytes());
         }
     }));
     Ok(Box::new(ServerNode {

@@ -18,7 +18,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivatePkcs8KeyDer},
 };
 
-use super::{Ear, Node, Setup, message};
+use super::{Node, Observer, Setup, message};
 use crate::Failure;
 
 const FANOUT: u16 = 8;
@@ -30,11 +30,11 @@ pub(super) fn prepare(home: &Path) -> Result<(), Failure> {
     Ok(fs::write(home.join("key.der"), made.signing_key.serialize_der())?)
 }
 
-pub(super) fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let endpoint = bind(setup)?;
     let others = u16::try_from(setup.nodes - 1)?;
     let children = distances(others).into_iter().map(|distance| (distance, OnceLock::new())).collect();
-    let node = Arc::new(TreeNode { others, children, ear });
+    let node = Arc::new(TreeNode { others, children, observer });
     for &distance in node.children.keys() {
         let address = setup.address_of((setup.number + usize::from(distance)) % setup.nodes);
         tokio::spawn(Arc::clone(&node).dial(endpoint.clone(), distance, address));
@@ -79,7 +79,7 @@ fn distances(count: u16) -> BTreeSet<u16> {
 struct TreeNode {
     others: u16,
     children: BTreeMap<u16, OnceLock<Connection>>,
-    ear: Ear,
+    observer: Observer,
 }
 
 impl TreeNode {
@@ -100,7 +100,7 @@ impl TreeNode {
             let datagram = connection.read_datagram().await?;
             let (count, message) = datagram.split_first_chunk().ok_or("a datagram has no count")?;
             self.forward(u16::from_be_bytes(*count), message)?;
-            self.ear.message(message);
+            self.observer.message(message);
         }
     }
 

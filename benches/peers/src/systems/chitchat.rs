@@ -8,10 +8,10 @@ use chitchat::{
 };
 use tokio::runtime::Handle;
 
-use super::{Ear, Listens, Node, Setup, key, value};
+use super::{Node, Observer, Reporting, Setup, key, value};
 use crate::Failure;
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let gossip_interval = setup.system.gossip_interval();
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(setup.name(), 0, setup.address()),
@@ -32,16 +32,16 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     let node = spawn_chitchat(config, Vec::new(), &UdpTransport).await?;
     let own = node.chitchat_id().clone();
     let mut living = node.with_chitchat(|chitchat| chitchat.live_nodes_watcher()).await;
-    if setup.listens != Listens::Not {
-        let ear = ear.clone();
-        let heard = move |event: chitchat::KeyChangeEvent<'_>| {
+    if setup.reporting != Reporting::Off {
+        let observer = observer.clone();
+        let listener = move |event: chitchat::KeyChangeEvent<'_>| {
             if *event.node != own {
-                ear.update(event.key);
+                observer.update(event.key);
             }
         };
-        let mut heard = Some(heard);
+        let mut listener = Some(listener);
         node.with_chitchat(|chitchat| {
-            heard.take().map(|heard| chitchat.subscribe_event("", heard).forever())
+            listener.take().map(|listener| chitchat.subscribe_event("", listener).forever())
         })
         .await;
     }
@@ -49,7 +49,7 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
         let mut before = BTreeSet::new();
         while living.changed().await.is_ok() {
             let now: BTreeSet<_> = living.borrow_and_update().keys().cloned().collect();
-            before.difference(&now).for_each(|gone: &ChitchatId| ear.death(&gone.node_id));
+            before.difference(&now).for_each(|gone: &ChitchatId| observer.death(&gone.node_id));
             before = now;
         }
     });

@@ -25,14 +25,14 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Ear, Node, Setup, key, name, value};
+use super::{Node, Observer, Setup, key, name, value};
 use crate::Failure;
 
 const KEY_LEN: usize = 16;
 /// Updates of the program that wait.
 const ORDERS: usize = 1_024;
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let socket = UdpSocket::bind(setup.address()).await?;
     let config = config(setup)?;
     let (orders, ordered) = channel(ORDERS);
@@ -43,13 +43,13 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
             config,
             rand::make_rng(),
             PostcardCodec,
-            Program { ear: ear.clone(), known: HashSet::new() },
+            Program { observer: observer.clone(), known: HashSet::new() },
         ),
         effects: AccumulatingRuntime::new(),
         timers: Vec::new(),
         socket,
         port: setup.port,
-        ear,
+        observer,
         sees: Arc::clone(&sees),
     };
     if let Some(address) = setup.seed() {
@@ -114,7 +114,7 @@ impl foca::Identity for Member {
 
 /// Keeps what has come before, so that each update is passed on once.
 struct Program {
-    ear: Ear,
+    observer: Observer,
     known: HashSet<[u8; KEY_LEN]>,
 }
 
@@ -139,7 +139,7 @@ impl BroadcastHandler<Member> for Program {
         let Some(key) = data.first_chunk::<KEY_LEN>() else { return Ok(None) };
         let is_new = self.known.insert(*key);
         if is_new && sender.is_some() {
-            self.ear.update(&String::from_utf8_lossy(key));
+            self.observer.update(&String::from_utf8_lossy(key));
         }
         Ok(is_new.then_some(Distinct))
     }
@@ -153,7 +153,7 @@ struct Driver {
     socket: UdpSocket,
     /// Of the first node.
     port: u16,
-    ear: Ear,
+    observer: Observer,
     sees: Arc<AtomicUsize>,
 }
 
@@ -194,7 +194,7 @@ impl Driver {
         }
         while let Some(notification) = self.effects.to_notify() {
             if let OwnedNotification::MemberDown(member) = notification {
-                self.ear.death(&name(usize::from(member.address.port() - self.port)));
+                self.observer.death(&name(usize::from(member.address.port() - self.port)));
             }
         }
         self.sees.store(self.foca.num_members() + 1, SeqCst);

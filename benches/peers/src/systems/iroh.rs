@@ -21,7 +21,7 @@ use iroh_gossip::{
 };
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{Ear, Node, Setup, message};
+use super::{Node, Observer, Setup, message};
 use crate::Failure;
 
 /// The messages that may wait for the program. The default of 2,048 is a tenth of a second at the higher rates.
@@ -32,7 +32,7 @@ const STALLED: Duration = Duration::from_secs(2);
 /// and 400 ms gives much slower ones.
 const FAR_GRAFT_TIMEOUT: Duration = Duration::from_millis(10);
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let known = MemoryLookup::new();
     known.add_endpoint_info(EndpointAddr::new(secret(0).public()).with_ip_addr(setup.address_of(0)));
     let endpoint = Endpoint::builder(presets::Minimal)
@@ -49,7 +49,7 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     let options = JoinOptions { bootstrap, subscription_capacity: UNREAD_MAX };
     let (sender, events) = gossip.subscribe_with_opts(TopicId::from_bytes([1; 32]), options).await?.split();
     let has_neighbour = Arc::default();
-    tokio::spawn(listen(events, ear, Arc::clone(&has_neighbour)));
+    tokio::spawn(listen(events, observer, Arc::clone(&has_neighbour)));
     Ok(Box::new(Started {
         _router: router,
         sender,
@@ -74,10 +74,10 @@ fn secret(number: usize) -> SecretKey {
     SecretKey::from_bytes(&bytes)
 }
 
-async fn listen(mut events: GossipReceiver, ear: Ear, has_neighbour: Arc<AtomicBool>) {
+async fn listen(mut events: GossipReceiver, observer: Observer, has_neighbour: Arc<AtomicBool>) {
     while let Some(Ok(event)) = events.next().await {
         match event {
-            Event::Received(received) => ear.message(&received.content),
+            Event::Received(received) => observer.message(&received.content),
             Event::NeighborUp(_) => has_neighbour.store(true, Relaxed),
             Event::NeighborDown(_) | Event::Lagged => {}
         }

@@ -44,20 +44,20 @@ pub struct Setup {
     pub home: PathBuf,
     /// Nothing is to be sent but what compares state; that once a second, where it has a setting.
     pub quiet: bool,
-    pub listens: Listens,
+    pub reporting: Reporting,
     /// The nodes are dealt out to the zones in turn.
     pub has_zones: bool,
 }
 
-/// How much of the updates that a node receives is told.
+/// The detail in which a node reports the updates that it receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Listens {
+pub enum Reporting {
     /// The program reads the state when it wants to, and is not called.
-    Not,
+    Off,
     /// How many came.
     Counts,
     /// Each, with the time.
-    Tells,
+    Each,
 }
 
 impl Setup {
@@ -97,7 +97,7 @@ pub trait Node: Send + Sync {
     /// How many members it believes alive, itself included.
     fn sees(&self) -> usize;
 
-    /// Writes updates, and has them told. Returns once it may write more.
+    /// Writes updates, and has them spread. Returns once it may write more.
     fn write(&self, updates: Range<u64>);
 
     /// Has these in its state, changed so many times; whoever compares state with it is to find them.
@@ -116,7 +116,7 @@ pub trait Node: Send + Sync {
     }
 }
 
-/// What a node tells of itself.
+/// An event at a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum News {
     /// It has received this update.
@@ -125,34 +125,34 @@ pub enum News {
     Death(usize),
 }
 
-pub struct Told {
+pub struct Observation {
     pub by: usize,
     pub news: News,
     pub at: Instant,
 }
 
-/// Where a node tells it.
+/// Counts a node's updates, and passes its observations to the benchmark.
 #[derive(Clone)]
-pub struct Ear {
+pub struct Observer {
     by: usize,
-    listens: Listens,
-    heard: Arc<AtomicU64>,
-    tells: Sender<Told>,
+    reporting: Reporting,
+    received: Arc<AtomicU64>,
+    observations: Sender<Observation>,
 }
 
-impl Ear {
-    pub fn new(setup: &Setup, tells: Sender<Told>) -> Self {
-        Self { by: setup.number, listens: setup.listens, heard: Arc::default(), tells }
+impl Observer {
+    pub fn new(setup: &Setup, observations: Sender<Observation>) -> Self {
+        Self { by: setup.number, reporting: setup.reporting, received: Arc::default(), observations }
     }
 
     pub fn update(&self, key: &str) {
-        if self.listens == Listens::Not {
+        if self.reporting == Reporting::Off {
             return;
         }
         if let Ok(update) = u64::from_str_radix(key, 16) {
-            self.heard.fetch_add(1, Relaxed);
-            if self.listens == Listens::Tells {
-                self.tell(News::Update(update), Instant::now());
+            self.received.fetch_add(1, Relaxed);
+            if self.reporting == Reporting::Each {
+                self.report(News::Update(update), Instant::now());
             }
         }
     }
@@ -166,16 +166,16 @@ impl Ear {
 
     pub fn death(&self, name: &str) {
         if let Some(number) = number_of(name) {
-            self.tell(News::Death(number), Instant::now());
+            self.report(News::Death(number), Instant::now());
         }
     }
 
-    pub fn tell(&self, news: News, at: Instant) {
-        let _ = self.tells.send(Told { by: self.by, news, at }); // nobody listens any more: the case is over
+    pub fn report(&self, news: News, at: Instant) {
+        let _ = self.observations.send(Observation { by: self.by, news, at }); // nobody listens any more: the case is over
     }
 
-    pub fn heard(&self) -> u64 {
-        self.heard.load(Relaxed)
+    pub fn received(&self) -> u64 {
+        self.received.load(Relaxed)
     }
 }
 
@@ -221,20 +221,20 @@ pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure>
 }
 
 /// Starts a node. A library's runs on the present runtime.
-pub async fn start(setup: Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub async fn start(setup: Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     match setup.system.product {
         Product::Phalanx | Product::PhalanxMap | Product::PhalanxProvider => {
-            phalanx::start(&setup, ear).await
+            phalanx::start(&setup, observer).await
         }
-        Product::PhalanxAgent => agent::start(&setup, ear).await,
-        Product::BareQuinn => bare_quinn::start(&setup, ear),
-        Product::Iroh => iroh::start(&setup, ear).await,
-        Product::Nats => nats::start(&setup, ear).await,
-        Product::Chitchat => chitchat::start(&setup, ear).await,
-        Product::Memberlist => memberlist::start_over_tcp(&setup, ear).await,
-        Product::MemberlistQuic => memberlist::start_over_quic(&setup, ear).await,
-        Product::Serf => serf::start(&setup, ear).await,
-        Product::Foca => foca::start(&setup, ear).await,
+        Product::PhalanxAgent => agent::start(&setup, observer).await,
+        Product::BareQuinn => bare_quinn::start(&setup, observer),
+        Product::Iroh => iroh::start(&setup, observer).await,
+        Product::Nats => nats::start(&setup, observer).await,
+        Product::Chitchat => chitchat::start(&setup, observer).await,
+        Product::Memberlist => memberlist::start_over_tcp(&setup, observer).await,
+        Product::MemberlistQuic => memberlist::start_over_quic(&setup, observer).await,
+        Product::Serf => serf::start(&setup, observer).await,
+        Product::Foca => foca::start(&setup, observer).await,
     }
 }
 

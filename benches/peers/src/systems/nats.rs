@@ -14,7 +14,7 @@ use std::{
 use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    Ear, Node, Setup, message,
+    Node, Observer, Setup, message,
     server::{ServerNode, ServerProcess, read_lines, when_open},
 };
 use crate::{Failure, machine, zones};
@@ -35,7 +35,7 @@ pub(super) fn prepare(home: &Path) -> Result<(), Failure> {
     Ok(fs::write(home.join("key.pem"), made.signing_key.serialize_pem())?)
 }
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let address = setup.address();
     let clients = SocketAddr::new(address.ip(), address.port() + CLIENTS);
     let monitoring = SocketAddr::new(address.ip(), address.port() + MONITORING);
@@ -58,7 +58,7 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     writer.write_all(CONNECT.as_bytes())?;
     let mut reader = tokio::net::TcpStream::connect(clients).await?;
     reader.write_all(format!("{CONNECT}SUB updates 1\r\n").as_bytes()).await?;
-    tokio::spawn(read_lines(reader, move |line| ear.message(line.as_bytes())));
+    tokio::spawn(read_lines(reader, move |line| observer.message(line.as_bytes())));
     Ok(Box::new(ServerNode {
         process,
         writer: Mutex::new(Box::new(writer)),

@@ -9,7 +9,7 @@ use phalanx::{
 };
 use tokio::runtime::Handle;
 
-use super::{Ear, Listens, Node, Product, Setup, key, name, value};
+use super::{Node, Observer, Product, Reporting, Setup, key, name, value};
 use crate::Failure;
 
 const OF: &str = "updates";
@@ -29,7 +29,7 @@ pub(super) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let mut config = Config::default();
     config.enabled = true;
     config.bind_address = setup.address().ip();
@@ -46,40 +46,40 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
         config.push_pull_interval = Duration::from_secs(1);
     }
     let cluster = Cluster::new(config)?;
-    if setup.listens != Listens::Not {
-        listen(&cluster, setup, ear)?;
+    if setup.reporting != Reporting::Off {
+        listen(&cluster, setup, observer)?;
     }
     cluster.start().await?;
     Ok(Box::new(Started { cluster, runtime: Handle::current() }))
 }
 
-/// Passes updates and deaths to `ear`. Timed updates are read by a task, as those of `iroh-gossip` are.
-fn listen(cluster: &Cluster, setup: &Setup, ear: Ear) -> Result<(), Failure> {
+/// Passes updates and deaths to `observer`. Timed updates are read by a task, as those of `iroh-gossip` are.
+fn listen(cluster: &Cluster, setup: &Setup, observer: Observer) -> Result<(), Failure> {
     let product = setup.system.product;
-    if product == Product::PhalanxProvider || setup.listens == Listens::Counts {
-        cluster.register_provider(Arc::new(Listener { of: OF, ear }))?;
+    if product == Product::PhalanxProvider || setup.reporting == Reporting::Counts {
+        cluster.register_provider(Arc::new(Listener { of: OF, observer }))?;
         return Ok(());
     }
-    cluster.register_provider(Arc::new(Listener { of: "unwritten", ear: ear.clone() }))?; // for the deaths
+    cluster.register_provider(Arc::new(Listener { of: "unwritten", observer: observer.clone() }))?; // for the deaths
     if product == Product::PhalanxMap {
-        tokio::spawn(read_map(cluster.map(OF)?, ear));
+        tokio::spawn(read_map(cluster.map(OF)?, observer));
     } else {
-        tokio::spawn(read_watch(cluster.watch(&OF.into()), ear));
+        tokio::spawn(read_watch(cluster.watch(&OF.into()), observer));
     }
     Ok(())
 }
 
-async fn read_map(map: Map<String>, ear: Ear) {
+async fn read_map(map: Map<String>, observer: Observer) {
     let mut changes = map.changes();
     while let Some((key, _)) = changes.next().await {
-        ear.update(&key);
+        observer.update(&key);
     }
 }
 
-async fn read_watch(mut changes: StateStream, ear: Ear) {
+async fn read_watch(mut changes: StateStream, observer: Observer) {
     while let Some(change) = changes.next().await {
         if let StateChange::Put { new, .. } = change {
-            ear.update(&new.key);
+            observer.update(&new.key);
         }
     }
 }
@@ -132,7 +132,7 @@ impl Node for Started {
 /// A program that takes part: it is handed what others wrote.
 struct Listener {
     of: &'static str,
-    ear: Ear,
+    observer: Observer,
 }
 
 impl StateProvider for Listener {
@@ -146,12 +146,12 @@ impl StateProvider for Listener {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for record in &states {
-            self.ear.update(&record.key);
+            self.observer.update(&record.key);
         }
         Applied { applied: states.len(), ..Applied::default() }
     }
 
     fn on_node_failure(&self, node: &NodeId) {
-        self.ear.death(node.as_str());
+        self.observer.death(node.as_str());
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Ear, Node, Setup, key,
+    Node, Observer, Setup, key,
     server::{ServerProcess, when_open},
     value,
 };
@@ -29,7 +29,7 @@ pub(super) fn version() -> Option<String> {
     String::from_utf8_lossy(&output.stdout).lines().next().map(|line| line.trim_start_matches("Serf ").into())
 }
 
-pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let address = setup.address();
     let rpc = (address.ip(), address.port() + RPC);
     let mut agent = Command::new("serf");
@@ -47,8 +47,8 @@ pub(super) async fn start(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Fail
     std::thread::spawn(move || {
         while let Ok(event) = news.head().and_then(|()| news.body::<Event>()) {
             match event.kind.as_str() {
-                "user" => ear.update(&event.name),
-                "member-failed" => event.members.iter().for_each(|member| ear.death(&member.name)),
+                "user" => observer.update(&event.name),
+                "member-failed" => event.members.iter().for_each(|member| observer.death(&member.name)),
                 _ => {}
             }
         }

@@ -17,7 +17,7 @@ use crate::{
     Failure,
     fleet::{Fleet, Shape},
     machine::{self, Carried, Overload, Usage},
-    systems::{Listens, News},
+    systems::{News, Reporting},
     table,
 };
 
@@ -31,13 +31,14 @@ const REJOINED: Duration = Duration::from_secs(4);
 
 /// From the first node's start until each has seen all; then the updates of the next second.
 pub(super) fn start(case: &Case) -> Result<(), Failure> {
-    let shape = Shape { nodes: case.size, apart: 0, at_once: true, quiet: false, listens: Listens::Tells };
+    let shape =
+        Shape { nodes: case.size, children: 0, at_once: true, quiet: false, reporting: Reporting::Each };
     let fleet = Fleet::start(case.system, shape)?;
     let limit = Duration::from_secs(if case.quick { 15 } else { 60 });
     fleet.until_all_see(case.size, limit);
     tell_within("start", case.size, millis(fleet.begun.elapsed()), millis(limit));
     let mut series = Series::new(&fleet, case.size);
-    series.write(0..FIRST_UPDATES, updates::APART);
+    series.write(0..FIRST_UPDATES, updates::INTERVAL);
     let times = series.finish();
     for (measure, percent) in [("start-update-p50", 50.0), ("start-update-max", 100.0)] {
         tell_within(measure, case.size, table::percentile(&times, percent), millis(LATE));
@@ -49,8 +50,9 @@ pub(super) fn start(case: &Case) -> Result<(), Failure> {
 pub(super) fn live(case: &Case) -> Result<(), Failure> {
     let own = std::process::id();
     let memory = machine::memory(own)?;
-    let apart = usize::from(case.does(Work::Crash)) + usize::from(case.does(Work::Freeze));
-    let shape = Shape { nodes: case.size, apart, at_once: false, quiet: false, listens: Listens::Tells };
+    let children = usize::from(case.does(Work::Crash)) + usize::from(case.does(Work::Freeze));
+    let shape =
+        Shape { nodes: case.size, children, at_once: false, quiet: false, reporting: Reporting::Each };
     let mut fleet = Fleet::formed(case.system, shape)?;
     // Connections are made and detectors learn what is usual.
     fleet.rest(Duration::from_secs(if case.quick { 5 } else { 12 }));
@@ -60,7 +62,7 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
     if case.does(Work::Idle) {
         // For half a minute pings carry news of who has joined, which is not what standing by costs.
         fleet.rest(Duration::from_secs(if case.quick { 20 } else { 15 }));
-        idle(&fleet, case, case.size - apart, memory)?;
+        idle(&fleet, case, case.size - children, memory)?;
     }
     if case.does(Work::Crash) {
         crash(&mut fleet, case)?;
@@ -126,44 +128,44 @@ fn kill(fleet: &Fleet) -> Result<Duration, Failure> {
     let begun = Instant::now();
     machine::signal(fleet.nodes[victim].process().ok_or("it has a process")?, Signal::KILL)?;
     let mut known = BTreeSet::new();
-    fleet.listen(CRASH_LIMIT, |told| {
-        if told.news == News::Death(victim) {
-            known.insert(told.by);
+    fleet.listen(CRASH_LIMIT, |observation| {
+        if observation.news == News::Death(victim) {
+            known.insert(observation.by);
         }
         known.len() == victim
     });
     Ok(begun.elapsed())
 }
 
-/// A node stands still for a while; how often anybody buries somebody who lives.
+/// Pauses a node for a while, and counts how often a live node is declared dead.
 fn freeze(fleet: &Fleet, span: Duration) -> Result<usize, Failure> {
     let last = fleet.nodes.len() - 1;
     let process = fleet.nodes[last].process().ok_or("it has a process")?;
     machine::signal(process, Signal::STOP)?;
-    let mut deaths = buried(fleet, span);
+    let mut deaths = declared_dead(fleet, span);
     machine::signal(process, Signal::CONT)?;
-    deaths.extend(buried(fleet, Duration::from_secs(8))); // long enough for a suspicion to end
+    deaths.extend(declared_dead(fleet, Duration::from_secs(8))); // long enough for a suspicion to end
     fleet.until_all_see(fleet.nodes.len(), Duration::from_secs(30));
     Ok(deaths.len())
 }
 
 fn overload(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
     let load = Overload::start()?;
-    let mut deaths = buried(fleet, Duration::from_secs(if case.quick { 15 } else { 30 }));
+    let mut deaths = declared_dead(fleet, Duration::from_secs(if case.quick { 15 } else { 30 }));
     drop(load);
-    deaths.extend(buried(fleet, Duration::from_secs(8)));
+    deaths.extend(declared_dead(fleet, Duration::from_secs(8)));
     tell("overload", case.size, deaths.len() as f64);
     Ok(())
 }
 
-/// Who believes whom dead, told within a span.
-fn buried(fleet: &Fleet, span: Duration) -> BTreeSet<(usize, usize)> {
+/// The deaths that are declared within a span, each as the observer and the node.
+fn declared_dead(fleet: &Fleet, span: Duration) -> BTreeSet<(usize, usize)> {
     let mut deaths = BTreeSet::new();
-    fleet.listen(span, |told| {
-        if let News::Death(of) = told.news
+    fleet.listen(span, |observation| {
+        if let News::Death(of) = observation.news
             && of < fleet.nodes.len()
         {
-            deaths.insert((told.by, of));
+            deaths.insert((observation.by, of));
         }
         false
     });

@@ -6,7 +6,7 @@ use super::{Case, tell};
 use crate::{
     Failure,
     fleet::{Fleet, Shape},
-    systems::Listens,
+    systems::Reporting,
 };
 
 const RATES: [u64; 12] = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000];
@@ -36,7 +36,8 @@ pub(super) fn rate(case: &Case) -> Result<(), Failure> {
 }
 
 fn keeps_up(case: &Case, rate: u64) -> Result<bool, Failure> {
-    let shape = Shape { nodes: NODES, apart: 0, at_once: false, quiet: false, listens: Listens::Counts };
+    let shape =
+        Shape { nodes: NODES, children: 0, at_once: false, quiet: false, reporting: Reporting::Counts };
     let fleet = Fleet::formed(case.system, shape)?;
     fleet.rest(Duration::from_secs(1));
     let span = Duration::from_secs(if case.quick { 3 } else { 5 });
@@ -53,7 +54,7 @@ fn keeps_up(case: &Case, rate: u64) -> Result<bool, Failure> {
         }
         fleet.rest(TICK);
     }
-    let all = || written == total && fleet.ears[1..].iter().all(|ear| ear.heard() >= total);
+    let all = || written == total && fleet.observers[1..].iter().all(|observer| observer.received() >= total);
     while !all() && Instant::now() < end {
         fleet.rest(TICK);
     }

@@ -9,7 +9,7 @@ use std::{
 use super::millis;
 use crate::{
     fleet::Fleet,
-    systems::{News, Told},
+    systems::{News, Observation},
     table,
 };
 
@@ -37,7 +37,7 @@ impl<'a> Series<'a> {
     /// Lets the nodes write these updates in turn, with a pause after each.
     pub(super) fn write(&mut self, updates: Range<u64>, pause: Duration) {
         for update in updates {
-            let writer = self.updates.len() % self.fleet.ears.len();
+            let writer = self.updates.len() % self.fleet.observers.len();
             let written = Instant::now();
             self.fleet.nodes[writer].write(update..update + 1);
             self.updates.insert(update, TimedUpdate { written, arrivals: [(writer, written)].into() });
@@ -48,19 +48,19 @@ impl<'a> Series<'a> {
 
     /// Returns the sorted times in milliseconds. That of an update which some node has not got is infinite.
     pub(super) fn finish(mut self) -> Vec<f64> {
-        self.fleet.listen(LATE, |told| {
-            self.note(told);
+        self.fleet.listen(LATE, |observation| {
+            self.note(observation);
             self.updates.values().all(|update| update.arrivals.len() == self.nodes)
         });
         table::sorted(self.updates.values().map(|update| update.millis_until(self.nodes)).collect())
     }
 
-    fn note(&mut self, told: &Told) {
-        if let News::Update(number) = told.news
+    fn note(&mut self, observation: &Observation) {
+        if let News::Update(number) = observation.news
             && let Some(update) = self.updates.get_mut(&number)
-            && told.by < self.nodes
+            && observation.by < self.nodes
         {
-            update.arrivals.entry(told.by).or_insert(told.at);
+            update.arrivals.entry(observation.by).or_insert(observation.at);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     Failure,
     fleet::{Fleet, Shape},
     machine::{self, Carried},
-    systems::{Listens, Product},
+    systems::{Product, Reporting},
 };
 
 /// What two nodes hold that compare it.
@@ -16,7 +16,7 @@ const HELD: u64 = 100_000;
 /// A node joins one that holds many keys.
 pub(super) fn join(case: &Case) -> Result<(), Failure> {
     let limit = Duration::from_secs(if case.quick { 10 } else { 150 });
-    let shape = Shape { nodes: 1, apart: 0, at_once: true, quiet: false, listens: Listens::Not };
+    let shape = Shape { nodes: 1, children: 0, at_once: true, quiet: false, reporting: Reporting::Off };
     let fleet = Fleet::start(case.system, shape)?;
     fleet.nodes[0].load(0..case.size as u64, 0);
     let newcomer = fleet.newcomer()?;
@@ -43,19 +43,19 @@ pub(super) fn repair(case: &Case) -> Result<(), Failure> {
     if !case.has_network {
         return Err("it needs a network of its own, to cut it".into());
     }
-    let shape = Shape { nodes: 2, apart: 0, at_once: false, quiet: true, listens: Listens::Counts };
+    let shape = Shape { nodes: 2, children: 0, at_once: false, quiet: true, reporting: Reporting::Counts };
     let fleet = Fleet::formed(case.system, shape)?;
     fleet.nodes[0].load(0..HELD, 0);
-    let ear = fleet.ears[1].clone();
-    let until_heard = |count: u64, limit: Duration| {
+    let observer = fleet.observers[1].clone();
+    let until_received = |count: u64, limit: Duration| {
         let begun = Instant::now();
-        while ear.heard() < count && begun.elapsed() < limit {
+        while observer.received() < count && begun.elapsed() < limit {
             fleet.rest(Duration::from_millis(5));
         }
-        ear.heard() >= count
+        observer.received() >= count
     };
-    if !until_heard(HELD, Duration::from_mins(1)) {
-        return Err(format!("{} of {HELD} keys came over", ear.heard()).into());
+    if !until_received(HELD, Duration::from_mins(1)) {
+        return Err(format!("{} of {HELD} keys came over", observer.received()).into());
     }
     fleet.rest(Duration::from_secs(3));
     // Each of the two begins one comparison an interval.
@@ -68,15 +68,15 @@ pub(super) fn repair(case: &Case) -> Result<(), Failure> {
     let comparisons = 2.0 * span.as_secs_f64() / interval.as_secs_f64();
     tell("repair", 0, Carried::now()?.since(carried).bytes / comparisons / 1e3);
 
-    let mut heard = ear.heard();
+    let mut received = observer.received();
     for (changed, count) in (1..).zip([100, 10_000]) {
         machine::cut_network()?;
         fleet.nodes[0].load(0..count, changed);
         fleet.rest(Duration::from_secs(3)); // whatever was told at once is lost
         let carried = Carried::now()?;
         machine::mend_network()?;
-        heard += count;
-        let done = until_heard(heard, Duration::from_secs(30));
+        received += count;
+        let done = until_received(received, Duration::from_secs(30));
         let kilobytes = Carried::now()?.since(carried).bytes / 1e3;
         if !done {
             return Err(format!("{count} changed keys did not come over within 30 s").into());

@@ -13,18 +13,18 @@ use crate::{
     Failure,
     fleet::{Fleet, Shape},
     machine::{self, Carried, Usage},
-    systems::Listens,
+    systems::Reporting,
     table,
     zones::Zones,
 };
 
 const UPDATES: u64 = 50;
 /// The pause between updates divides no interval, so that they meet a tick at every phase.
-pub(super) const APART: Duration = Duration::from_millis(97);
+pub(super) const INTERVAL: Duration = Duration::from_millis(97);
 pub const NODES_IN_ZONES: usize = 30;
 /// The updates in each condition of the zones: enough for a 99th percentile.
 const FAR_UPDATES: u64 = 200;
-const FAR_APART: Duration = Duration::from_millis(37);
+const FAR_INTERVAL: Duration = Duration::from_millis(37);
 const LOSS_PERCENT: u8 = 2;
 /// The updates that precede the kill. The last of them is still on its way then.
 const BEFORE_KILL: u64 = 10;
@@ -35,7 +35,7 @@ pub(super) fn on_loopback(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
     let used = Usage::of(&processes)?;
     let carried = Carried::now()?;
     let mut series = Series::new(fleet, size);
-    series.write(0..UPDATES, APART);
+    series.write(0..UPDATES, INTERVAL);
     let carried = Carried::now()?.since(carried);
     let used = Usage::of(&processes)?.since(used);
     let times = series.finish();
@@ -43,7 +43,7 @@ pub(super) fn on_loopback(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
         tell_within(measure, size, table::percentile(&times, percent), millis(LATE));
     }
     tell("update-late", size, times.iter().filter(|time| **time >= millis(LATE)).count() as f64);
-    let deliveries = UPDATES as f64 * fleet.ears.len() as f64;
+    let deliveries = UPDATES as f64 * fleet.observers.len() as f64;
     tell("update-processor", size, used.time.as_micros() as f64 / deliveries);
     if case.system.is_server() {
         tell("update-wakeups", size, used.wakeups as f64 / deliveries); // a library's nodes share their threads
@@ -56,23 +56,24 @@ pub(super) fn on_loopback(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
 
 pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
     let zones = Arc::new(Zones::new()?);
-    let shape = Shape { nodes: case.size, apart: 1, at_once: false, quiet: false, listens: Listens::Tells };
+    let shape =
+        Shape { nodes: case.size, children: 1, at_once: false, quiet: false, reporting: Reporting::Each };
     let fleet = Fleet::formed_in(Some(&zones), case.system, shape)?;
     fleet.rest(Duration::from_secs(5)); // connections are made, and round trips measured
     let mut first = 0;
     for (measure, percent) in [("zones", 0), ("zones-loss", LOSS_PERCENT)] {
         zones.lose(percent);
         let mut series = Series::new(&fleet, case.size);
-        series.write(first..first + FAR_UPDATES, FAR_APART);
+        series.write(first..first + FAR_UPDATES, FAR_INTERVAL);
         report(measure, case.size, &series.finish());
         first += FAR_UPDATES;
     }
     zones.lose(0);
     let victim = case.size - 1;
     let mut series = Series::new(&fleet, victim);
-    series.write(first..first + BEFORE_KILL, FAR_APART / 2);
+    series.write(first..first + BEFORE_KILL, FAR_INTERVAL / 2);
     machine::signal(fleet.nodes[victim].process().ok_or("the last node has no process")?, Signal::KILL)?;
-    series.write(first + BEFORE_KILL..first + FAR_UPDATES, FAR_APART);
+    series.write(first + BEFORE_KILL..first + FAR_UPDATES, FAR_INTERVAL);
     report("zones-death", case.size, &series.finish());
     Ok(())
 }

@@ -20,23 +20,23 @@ use smol_str::SmolStr;
 use tokio::runtime::Handle;
 
 use self::table::Table;
-use super::{Ear, Node, Setup};
+use super::{Node, Observer, Setup};
 use crate::Failure;
 
 type Void = VoidDelegate<SmolStr, SocketAddr>;
 type Delegates = CompositeDelegate<SmolStr, SocketAddr, Void, Void, Arc<Table>, Void, Arc<Table>, Void>;
 
-pub(super) async fn start_over_tcp(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start_over_tcp(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let mut transport =
         NetTransportOptions::<SmolStr, TokioSocketAddrResolver, TokioTcp>::new(setup.name().into());
     transport.add_bind_address(setup.address());
     let options = options(setup)
         .with_primary_key(SecretKey::Aes256([7; 32]))
         .with_encryption_algo(EncryptionAlgorithm::default());
-    start::<TokioNetTransport<_, _, _>>(setup, ear, transport, options).await
+    start::<TokioNetTransport<_, _, _>>(setup, observer, transport, options).await
 }
 
-pub(super) async fn start_over_quic(setup: &Setup, ear: Ear) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start_over_quic(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let quinn = certificates::quinn(&setup.home.join(setup.name()))?;
     let mut transport =
         QuicTransportOptions::<SmolStr, TokioSocketAddrResolver, TokioQuinn>::with_stream_layer_options(
@@ -44,7 +44,7 @@ pub(super) async fn start_over_quic(setup: &Setup, ear: Ear) -> Result<Box<dyn N
             quinn,
         );
     transport.add_bind_address(setup.address());
-    start::<TokioQuicTransport<_, _, _>>(setup, ear, transport, options(setup)).await
+    start::<TokioQuicTransport<_, _, _>>(setup, observer, transport, options(setup)).await
 }
 
 fn options(setup: &Setup) -> Options {
@@ -70,14 +70,14 @@ fn options(setup: &Setup) -> Options {
 
 async fn start<T>(
     setup: &Setup,
-    ear: Ear,
+    observer: Observer,
     transport: T::Options,
     options: Options,
 ) -> Result<Box<dyn Node>, Failure>
 where
     T: Transport<Id = SmolStr, ResolvedAddress = SocketAddr>,
 {
-    let table = Arc::new(Table::new(ear, options.retransmit_mult()));
+    let table = Arc::new(Table::new(observer, options.retransmit_mult()));
     let delegates = CompositeDelegate::<SmolStr, SocketAddr>::new()
         .with_event_delegate(Arc::clone(&table))
         .with_node_delegate(Arc::clone(&table));

@@ -21,7 +21,7 @@ use memberlist::{
 };
 use smol_str::SmolStr;
 
-use crate::systems::{Ear, key, value};
+use crate::systems::{Observer, key, value};
 
 const KEY_LEN: usize = 16;
 const VALUE_LEN: usize = 32;
@@ -31,17 +31,17 @@ const ENTRY_LEN: usize = KEY_LEN + size_of::<u64>() + VALUE_LEN;
 type Held = HashMap<[u8; KEY_LEN], (u64, [u8; VALUE_LEN])>;
 
 pub(super) struct Table {
-    ear: Ear,
+    observer: Observer,
     held: Mutex<Held>,
     queue: TransmitLimitedQueue<Update, Arc<AtomicUsize>>,
     members: Arc<AtomicUsize>,
 }
 
 impl Table {
-    pub(super) fn new(ear: Ear, retransmit_mult: usize) -> Self {
+    pub(super) fn new(observer: Observer, retransmit_mult: usize) -> Self {
         let members = Arc::new(AtomicUsize::new(0));
         let queue = TransmitLimitedQueue::new(retransmit_mult, Arc::clone(&members));
-        Self { ear, held: Mutex::default(), queue, members }
+        Self { observer, held: Mutex::default(), queue, members }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -95,7 +95,7 @@ fn take(held: &mut Held, entry: &[u8]) -> bool {
 impl NodeDelegate for Table {
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         if self.take(&message) {
-            self.ear.update(&String::from_utf8_lossy(&message[..KEY_LEN]));
+            self.observer.update(&String::from_utf8_lossy(&message[..KEY_LEN]));
             self.queue.queue_broadcast(Update(Bytes::copy_from_slice(&message))).await;
         }
     }
@@ -125,7 +125,7 @@ impl NodeDelegate for Table {
         }
         for entry in state.chunks_exact(ENTRY_LEN) {
             if take(&mut held, entry) {
-                self.ear.update(&String::from_utf8_lossy(&entry[..KEY_LEN]));
+                self.observer.update(&String::from_utf8_lossy(&entry[..KEY_LEN]));
             }
         }
     }
@@ -141,7 +141,7 @@ impl EventDelegate for Table {
 
     async fn notify_leave(&self, node: Arc<NodeState<SmolStr, SocketAddr>>) {
         self.members.fetch_sub(1, SeqCst);
-        self.ear.death(node.id());
+        self.observer.death(node.id());
     }
 
     async fn notify_update(&self, _: Arc<NodeState<SmolStr, SocketAddr>>) {}

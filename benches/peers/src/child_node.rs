@@ -14,7 +14,7 @@ use std::{
 
 use crate::{
     Failure, machine,
-    systems::{self, Ear, Listens, News, Node, Setup, System, Told},
+    systems::{self, News, Node, Observation, Observer, Reporting, Setup, System},
 };
 
 /// How long a process that is not stopped may take for an answer.
@@ -24,7 +24,7 @@ const ANSWERS_IN: Duration = Duration::from_secs(1);
 const LATE: &str = "late";
 
 /// The other side of a pipe.
-pub struct Apart {
+pub struct ChildNode {
     child: Child,
     orders: Mutex<ChildStdin>,
     answers: Mutex<Receiver<String>>,
@@ -40,14 +40,14 @@ pub struct Joined {
     pub memory_peak: f64,
 }
 
-impl Apart {
+impl ChildNode {
     /// Makes the process; the node waits for its order.
-    pub fn new(setup: &Setup, ear: Ear) -> Result<Self, Failure> {
+    pub fn new(setup: &Setup, observer: Observer) -> Result<Self, Failure> {
         let mut child = Command::new(std::env::current_exe()?)
             .args(["node", &setup.system.name()])
             .args([setup.number, setup.nodes, setup.port.into()].map(|number| number.to_string()))
             .arg(&setup.home)
-            .arg(if setup.listens == Listens::Not { "silent" } else { "tells" })
+            .arg(if setup.reporting == Reporting::Off { "silent" } else { "tells" })
             .arg(setup.has_zones.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -57,15 +57,15 @@ impl Apart {
         let (answer, answers) = channel();
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
-                match told(&line) {
-                    Some((news, at)) => ear.tell(news, at),
+                match parse_observation(&line) {
+                    Some((news, at)) => observer.report(news, at),
                     None => drop(answer.send(line)),
                 }
             }
         });
-        let apart = Self { child, orders: Mutex::new(orders), answers: Mutex::new(answers) };
-        apart.ask("ready", Duration::from_secs(10))?;
-        Ok(apart)
+        let node = Self { child, orders: Mutex::new(orders), answers: Mutex::new(answers) };
+        node.ask("ready", Duration::from_secs(10))?;
+        Ok(node)
     }
 
     pub fn start(&self) -> Result<(), Failure> {
@@ -97,14 +97,14 @@ impl Apart {
     }
 }
 
-impl Drop for Apart {
+impl Drop for ChildNode {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-impl Node for Apart {
+impl Node for ChildNode {
     fn sees(&self) -> usize {
         self.ask("sees", ANSWERS_IN).ok().and_then(|answer| answer.parse().ok()).unwrap_or(0)
     }
@@ -119,7 +119,7 @@ impl Node for Apart {
 }
 
 /// `update 17 <nanoseconds since 1970>`
-fn told(line: &str) -> Option<(News, Instant)> {
+fn parse_observation(line: &str) -> Option<(News, Instant)> {
     let mut words = line.split(' ');
     let (what, number) = (words.next()?, words.next()?);
     let news = match what {
@@ -134,7 +134,7 @@ fn told(line: &str) -> Option<(News, Instant)> {
 
 /// The node's side: serves the orders on the standard input until it ends.
 pub fn serve(words: &[String]) -> Result<(), Failure> {
-    let [system, number, nodes, port, home, listens, has_zones] = words else {
+    let [system, number, nodes, port, home, reporting, has_zones] = words else {
         return Err("a node is given seven words".into());
     };
     let setup = Setup {
@@ -145,10 +145,10 @@ pub fn serve(words: &[String]) -> Result<(), Failure> {
         home: home.into(),
         quiet: false,
         has_zones: has_zones.parse()?,
-        listens: if listens == "silent" { Listens::Not } else { Listens::Tells },
+        reporting: if reporting == "silent" { Reporting::Off } else { Reporting::Each },
     };
-    let (tells, news) = channel::<Told>();
-    std::thread::spawn(move || news.iter().for_each(|told| tell(&told)));
+    let (observations, news) = channel::<Observation>();
+    std::thread::spawn(move || news.iter().for_each(|observation| print_observation(&observation)));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let mut node: Option<Box<dyn Node>> = None;
     for order in std::io::stdin().lines() {
@@ -157,13 +157,13 @@ pub fn serve(words: &[String]) -> Result<(), Failure> {
         let answer = match words[..] {
             ["ready"] => Ok("yes".into()),
             ["sees"] => Ok(node.as_ref().map_or(0, |node| node.sees()).to_string()),
-            ["start"] => start(&runtime, &setup, &tells).map(|started| {
+            ["start"] => start(&runtime, &setup, &observations).map(|started| {
                 node = Some(started);
                 "started".into()
             }),
             ["join", updates, limit] => {
                 let limit = Duration::from_millis(limit.parse()?);
-                join(&runtime, &setup, &tells, updates.parse()?, limit)
+                join(&runtime, &setup, &observations, updates.parse()?, limit)
             }
             _ => Err(format!("no such order: {order:?}").into()),
         };
@@ -172,10 +172,12 @@ pub fn serve(words: &[String]) -> Result<(), Failure> {
     std::process::exit(0) // whoever made it is gone
 }
 
-fn tell(told: &Told) {
-    let at =
-        (SystemTime::now() - told.at.elapsed()).duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    match told.news {
+fn print_observation(observation: &Observation) {
+    let at = (SystemTime::now() - observation.at.elapsed())
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_nanos();
+    match observation.news {
         News::Update(update) => println!("update {update} {at}"),
         News::Death(number) => println!("death {number} {at}"),
     }
@@ -184,22 +186,22 @@ fn tell(told: &Told) {
 fn start(
     runtime: &tokio::runtime::Runtime,
     setup: &Setup,
-    tells: &Sender<Told>,
+    observations: &Sender<Observation>,
 ) -> Result<Box<dyn Node>, Failure> {
-    runtime.block_on(systems::start(setup.clone(), Ear::new(setup, tells.clone())))
+    runtime.block_on(systems::start(setup.clone(), Observer::new(setup, observations.clone())))
 }
 
 fn join(
     runtime: &tokio::runtime::Runtime,
     setup: &Setup,
-    tells: &Sender<Told>,
+    observations: &Sender<Observation>,
     updates: usize,
     limit: Duration,
 ) -> Result<String, Failure> {
     let own = std::process::id();
     let (time, (before, _)) = (machine::processor_time(own)?, machine::resident()?);
     let begun = Instant::now();
-    let node = start(runtime, setup, tells)?;
+    let node = start(runtime, setup, observations)?;
     while node.holds() < updates {
         if begun.elapsed() > limit {
             return Ok(LATE.into());
