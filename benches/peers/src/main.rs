@@ -17,6 +17,7 @@ mod pressure;
 mod report;
 mod systems;
 mod table;
+mod work;
 mod works;
 mod zones;
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::{
     Failure,
     systems::{Product, System},
-    works::Work,
+    work::Work,
 };
 
 pub const HELP: &str = "\

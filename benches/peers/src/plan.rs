@@ -12,7 +12,8 @@ use crate::{
     options::Options,
     report::{Figure, Results},
     systems::{self, System},
-    works::{Case, Work, rate, updates},
+    work::Work,
+    works::{Case, rate, updates},
 };
 
 /// False deaths are looked for at this size, or at the smallest that was asked for.

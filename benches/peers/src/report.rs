@@ -8,7 +8,7 @@ use crate::{
     options::Options,
     systems::{self, System},
     table::{self, Table},
-    works::Work,
+    work::Work,
 };
 
 /// Between these the page belongs to this program; what stands around them stays.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::works::Work;
+use crate::work::Work;
 
 /// What can be bought in place of what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
