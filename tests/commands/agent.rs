@@ -558,7 +558,7 @@ fn help_and_completions_need_no_agent() {
         assert!(output.out.contains("explain"), "{shell}");
     }
     let output = outcome(&desk.command(&["--help"]).output().unwrap()).out;
-    assert!(output.contains("4  no agent answers") && output.contains("PHALANX_SOCKET"), "{output}");
+    assert!(output.contains("4  No agent answers") && output.contains("PHALANX_SOCKET"), "{output}");
     let no = output.split("\n  1  ").nth(1).unwrap().split("\n  2  ").next().unwrap();
     assert!(no.contains("nobody answered join") && no.contains("--wait"), "{no}");
     let output = outcome(&desk.command(&["info", "--socket", "none.sock"]).output().unwrap());

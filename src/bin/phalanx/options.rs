@@ -14,18 +14,18 @@ use crate::default_config::SYSTEM_CONFIG;
     version,
     after_help = "\
 Exit codes:
-  0  done
-  1  the answer is no: doctor found faults, a rotation cannot be finished yet, there is no such record, node or backend,
-     nobody answered join, some nodes do not have a record yet (set --wait), a backend is not drained yet (drain --wait),
-     a name is ambiguous, the floor refuses an order, a roll has stopped with every backend as it was or done
-  2  wrong arguments
-  3  it failed, or the user or node lacks the right; the message says why, what to do, and what was left behind
-  4  no agent answers within 5 s, or it has ended
-  5  a roll has left a backend out of use, or failing
+  0  The command has succeeded.
+  1  The answer is no: doctor found faults; a rotation cannot be finished yet; there is no such record, node or backend;
+     nobody answered join; some nodes do not have a record yet (set --wait); a backend is not drained yet (drain --wait);
+     a name is ambiguous; the floor refuses an order; or a roll has stopped, and left each backend untouched or deployed.
+  2  The arguments are wrong.
+  3  The command has failed, or the user or node lacks permission. The message says why, what to do, and what was changed.
+  4  No agent answers within 5 s, or the agent has exited.
+  5  A roll has stopped, and may have left a backend out of use or failing.
 
-With --json there is one JSON object on the standard output, also when it fails (exit codes 1, 3, 4 and 5):
-\"command\", \"ok\", \"message\", \"next\" (commands), \"error\" (when it failed), and what the command adds.
-A watch and a roll print one object per line. Times are in UTC (RFC 3339).
+With --json, a command prints one JSON object on standard output, even with exit code 1, 3, 4 or 5. The object has
+\"command\", \"ok\", \"message\", \"next\" (suggested commands), \"error\" (after a failure), and the command's own fields.
+watch and roll print one object per line. Times are in UTC (RFC 3339).
 
 SECONDS may have a unit, as in --wait 10m. Errors go to standard error. NO_COLOR turns colours off."
 )]
@@ -33,7 +33,7 @@ pub(crate) struct Cli {
     /// Print one JSON object on standard output; `set` also parses its value as JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// The agent's control socket. Default: `PHALANX_SOCKET`, else this user's agent, then the system's
+    /// The agent's control socket. Default: `PHALANX_SOCKET`, else the socket of this user's agent, else the system's
     #[cfg(feature = "agent")]
     #[arg(long, global = true, value_name = "PATH", help_heading = "With an agent")]
     pub(crate) socket: Option<PathBuf>,
@@ -72,8 +72,9 @@ Examples:
     Token(TokenOptions),
     /// On a new host: get a certificate with a token, and write a configuration for the agent
     ///
-    /// The key is made here and never leaves. It is safe to run this again after any failure. Run it as the agent's user,
-    /// who must be able to replace the certificate. The Debian package's service enrols by itself, with /etc/phalanx/token.
+    /// The private key is created on this host, and never leaves it. It is safe to repeat the command after any failure. Run
+    /// it as the agent's user, because the agent must replace the certificate when it renews. The Debian package's service
+    /// does not need this command: it enrols with the token in /etc/phalanx/token.
     #[command(after_help = "Example:\n  phalanx enrol --token-file token --out lb-4")]
     Enrol {
         /// The file with the token, or - for standard input. Default: the variable `PHALANX_TOKEN`
@@ -83,11 +84,11 @@ Examples:
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Publish the revocation list
+    /// Publish the certificate revocation list (CRL)
     #[command(subcommand)]
     #[command(after_help = "Example:\n  phalanx crl publish --out crl.pem")]
     Crl(Crl),
-    /// Describe a certificate, revocation list, signing request, CA file, token or key; never prints a key
+    /// Describe a certificate, CRL, signing request, CA file, token or key; never prints a key
     #[command(after_help = "Example:\n  phalanx inspect lb-1/cert.pem")]
     Inspect {
         /// The file, in PEM
@@ -95,9 +96,10 @@ Examples:
     },
     /// Check a configuration for anything that would keep its node from starting
     ///
-    /// It also tries the balancers, and needs no running agent. The exit code is 1 if it finds a fault.
+    /// The command also connects to the configured balancers. It needs no running agent, and exits with 1 if it finds a fault.
     ///
-    /// PHALANX_* variables apply, as at a start. The node's port is bound briefly, unless the node is already running.
+    /// PHALANX_* variables override the file, as they do for the agent. The command binds the node's port briefly, unless the
+    /// node is already running.
     #[command(after_help = "\
 Examples:
   phalanx doctor
@@ -138,14 +140,14 @@ impl Cli {
 
 #[derive(Debug, Args)]
 pub(crate) struct Home {
-    /// The authority's directory; keep it away from the nodes
+    /// The directory of the certificate authority (CA); keep it away from the nodes
     #[arg(long = "dir", value_name = "DIR", default_value = "ca")]
     pub(crate) dir: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Revoking {
-    /// Revoke even if no operator is left to adopt the orders
+    /// Revoke even the last operator, although no other operator can then re-sign its orders
     #[arg(long)]
     pub(crate) last_operator: bool,
     #[command(flatten)]
@@ -162,23 +164,23 @@ pub(crate) enum Ca {
         #[command(flatten)]
         home: Home,
     },
-    /// Sign an older root again, with the same key and name, so that it can have issuers
+    /// Re-sign a root certificate of 0.1.0, with the same key and name, so that it can have issuers
     ///
-    /// Existing certificates stay valid. Give the new ca.pem to every node before the first one enrols.
+    /// Existing certificates stay valid. Give the new ca.pem to every node before the first host enrols.
     AllowIssuers {
         #[command(flatten)]
         home: Home,
     },
-    /// Replace the root while the cluster runs
+    /// Replace the root certificate while the cluster runs
     #[command(subcommand)]
     Rotate(Rotate),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Rotate {
-    /// Create the new root, which issues from then on; nodes must trust both roots
+    /// Create the new root, which signs all further certificates; nodes must trust both roots
     ///
-    /// Give every node the CA file with both roots before any node gets a certificate of the new one.
+    /// Give every node the CA file with both roots before any node gets a certificate from the new root.
     Begin {
         #[command(flatten)]
         home: Home,
@@ -192,9 +194,10 @@ pub(crate) enum Rotate {
     },
     /// Drop the old root; refused while a node may still use one of its certificates
     ///
-    /// Every certificate on record under the old root counts as in use until it expires or is revoked, because the
-    /// authority cannot know whether a renewal was installed. --shown and --ask supply evidence: a node seen only with
-    /// a certificate of the new root has moved. Any certificate seen under the old root counts, on record or not.
+    /// The CA cannot know whether a renewed certificate was installed. So each certificate that it has issued under the old
+    /// root counts as in use until it expires or is revoked. Use --shown or --ask to prove otherwise: a node that is seen
+    /// only with a certificate of the new root has moved. Any certificate of the old root that these options find counts
+    /// as in use, even if the CA has no record of it.
     Finish {
         #[command(flatten)]
         home: Home,
@@ -219,7 +222,7 @@ pub(crate) struct Seen {
 #[derive(Debug, Args)]
 pub(crate) struct Terms {
     /// Validity in days, randomly shortened by up to a tenth so that a fleet does not expire at once. A certificate
-    /// never outlives its authority, and never ends before the one it replaces
+    /// never expires after its CA, nor before the certificate that it replaces
     // Ten years: the authority itself lasts no longer.
     #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
@@ -267,7 +270,7 @@ Examples:
     /// Only the request's key and signature are used. Requested names and extensions are ignored; --id names the node.
     #[command(after_help = "Example:\n  phalanx node sign node.csr --id lb-1 --out lb-1")]
     Sign {
-        /// The request
+        /// The file with the signing request, from `phalanx node csr`
         csr: PathBuf,
         /// The id of the node that made the request
         #[arg(long, value_name = "ID")]
@@ -322,13 +325,13 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Crl {
-    /// Sign a new revocation list and write it to a file for distribution
+    /// Sign a new CRL, and write it to a file for distribution
     #[command(after_help = "Example:\n  phalanx crl publish --out crl.pem")]
     Publish {
         /// The output file, which nodes read as tls.crl
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
-        /// Add the issuers' empty lists, which nodes with tls.crl-required need
+        /// Add an empty CRL for each issuer, which nodes with tls.crl-required need
         #[arg(long)]
         with_issuers: bool,
         #[command(flatten)]
@@ -345,12 +348,13 @@ pub(crate) enum IssuerCommand {
     Create(NewIssuer),
     /// Create an issuer's successor, with the same address and grants, and a new certificate for its agent
     ///
-    /// Copy the files over those at the issuer's host, and restart its agent. Nodes move to it when they renew.
+    /// Copy the new files over the old files on the issuer's host, and restart its agent. Each node moves to the new issuer
+    /// when it renews its certificate.
     #[command(after_help = "Example:\n  phalanx issuer renew fra --out issuer-fra")]
     Renew {
         /// The issuer's name
         name: String,
-        /// The directory for the files: a new one, or the issuer's own. An agent.toml there stays as it is
+        /// The directory for the files: a new directory, or that of `issuer create`. An agent.toml there is kept
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// Validity in days
@@ -366,9 +370,9 @@ pub(crate) enum IssuerCommand {
     },
     /// Revoke an issuer, and with it every certificate that it made
     ///
-    /// To retire an issuer and keep its nodes, stop it first, and wait until they have renewed at another.
+    /// To retire an issuer and keep its nodes, stop the issuer first, and wait until its nodes have renewed at another issuer.
     Revoke {
-        /// Its serial number, or its name if no predecessor or successor shares that
+        /// The issuer's serial number, or its name if no predecessor or successor has the same name
         #[arg(value_name = "NAME|SERIAL")]
         what: String,
         #[command(flatten)]
@@ -380,13 +384,13 @@ pub(crate) enum IssuerCommand {
 pub(crate) struct NewIssuer {
     /// The issuer's name: 1 to 64 of A-Z a-z 0-9 . _ -. Its node is issuer-NAME
     pub(crate) name: String,
-    /// Where nodes reach the issuer, over UDP; not the cluster's port
+    /// The UDP address at which nodes reach the issuer. The port must differ from the cluster's bind-port
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) address: String,
     /// The directory for the agent's files
     #[arg(long, value_name = "DIR")]
     pub(crate) out: PathBuf,
-    /// A member that its agent joins through; may be repeated. Default: port 7946 of the other issuers' hosts
+    /// A seed for the issuer's agent; may be repeated. Default: port 7946 of the other issuers' hosts
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seed: Vec<String>,
     /// Restrict the issuer's own agent to this zone; it still enrols nodes of any zone
@@ -395,11 +399,11 @@ pub(crate) struct NewIssuer {
     /// Let the issuer's own agent give orders. Unlike --grant, this gives nothing to the nodes that it enrols
     #[arg(long)]
     pub(crate) operator: bool,
-    /// Validity in days. The default leaves a month for replacing it each year
+    /// Validity in days. If you renew the issuer each year, the default leaves a month to spare
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
-    /// Let it enrol and renew nodes with this grant: operator, or writes:TYPE; may be repeated. Whoever has its key then
-    /// has the grant too
+    /// Let the issuer enrol and renew nodes with this grant: operator, or writes:TYPE; may be repeated. Whoever has the
+    /// issuer's key then has the grant too
     #[arg(long)]
     pub(crate) grant: Vec<Grants>,
     #[command(flatten)]
@@ -420,16 +424,16 @@ pub(crate) struct TokenOptions {
     /// The most nodes that each issuer enrols for the group
     #[arg(long, default_value_t = 100, requires = "group", conflicts_with = "id")]
     pub(crate) uses: u32,
-    /// How long the token enrols, such as 1h or 90d
+    /// The time until the token expires, such as 1h or 90d
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
     pub(crate) lifetime: Duration,
-    /// Restrict its nodes to this zone, which they then need not configure
+    /// Restrict the token's nodes to this zone. They then need no zone in their configuration
     #[arg(long)]
     pub(crate) zone: Option<String>,
-    /// The only issuer that takes a token for one node. Default: the one named like the zone, else the newest
+    /// The issuer at which a token for one node works. Default: the issuer named like the zone, else the newest issuer
     #[arg(long, value_name = "NAME", conflicts_with = "group")]
     pub(crate) issuer: Option<String>,
-    /// Let its nodes give orders: operator, or writes:TYPE for one type; may be repeated. The issuer needs the grant too
+    /// Let the token's nodes give orders: operator, or writes:TYPE for one type; may be repeated. The issuer needs the grant too
     #[arg(long)]
     pub(crate) grant: Vec<Grants>,
     /// Write the token to a file that only you can read. Default: standard output
@@ -448,10 +452,10 @@ pub(crate) enum TokenCommand {
     },
     /// Revoke a token, so that it enrols nobody
     Revoke {
-        /// Its serial number; or a node's id or a group's name, for all their tokens
+        /// The token's serial number; or a node's id or a group's name, to revoke all its tokens
         #[arg(value_name = "SERIAL|NAME")]
         what: String,
-        /// Also revoke the nodes that it has enrolled
+        /// Also revoke the nodes that have enrolled with the token
         #[arg(long)]
         with_nodes: bool,
         #[command(flatten)]

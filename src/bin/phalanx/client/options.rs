@@ -15,8 +15,8 @@ pub(crate) struct AgentOptions {
     /// The configuration file, with [cluster] for the node and [agent] for the agent
     #[arg(long, value_name = "FILE", default_value = crate::default_config::SYSTEM_CONFIG)]
     pub(crate) config: PathBuf,
-    /// A token, with which the node enrols if it has no certificate. If --config names no existing file, the agent writes
-    /// one, with the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead
+    /// A file with a token, with which the node enrols if it has no certificate. If the file of --config is missing, the agent
+    /// creates it, and stores the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// A group, by name or number, whose members may use the control socket for reading only
@@ -40,7 +40,7 @@ pub(crate) struct AgentOptions {
     /// Serve Envoy's rate limit service; a bare port listens on localhost
     #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
     pub(crate) limits_envoy: Option<SocketAddr>,
-    /// The longest that a rate limit check waits for other nodes; by default it follows the round trip, up to 200ms
+    /// The longest time that a rate limit check waits for other nodes. Default: two round trips plus 50ms, at most 1s
     #[arg(long, value_name = "TIME", value_parser = limits_wait)]
     pub(crate) limits_wait: Option<std::time::Duration>,
     /// Networks of proxies, such as a CDN's, whose X-Forwarded-For names the client
@@ -52,8 +52,8 @@ pub(crate) struct AgentOptions {
 pub(crate) enum AgentCommand {
     /// Run a node, until SIGTERM, Ctrl-C or `phalanx leave`; it then leaves the cluster
     ///
-    /// SIGHUP reloads the configuration, like `phalanx reload`. The options from --socket-readers on, and --socket, are
-    /// also keys of `[agent]`. The default socket is /run/phalanx/agent.sock for root. For others it is phalanx.sock in
+    /// SIGHUP reloads the configuration, like `phalanx reload`. Every option except --config, --token-file and --json is
+    /// also a key of `[agent]`. The default socket is /run/phalanx/agent.sock for root. For other users it is phalanx.sock in
     /// `XDG_RUNTIME_DIR`, or else /tmp/phalanx-UID.sock.
     #[command(after_help = "Example:\n  phalanx agent --config lb-1.toml --metrics 9946")]
     Agent(AgentOptions),
@@ -133,7 +133,7 @@ Examples:
     },
     /// Print the shared list of backends and the rules of rate limits, as a file for `phalanx apply`
     ///
-    /// It leaves out the backends of sources, and the orders drain, disable and weight.
+    /// The file omits the backends that a `[[source]]` manages, and the orders drain, disable and weight.
     #[command(after_help = "Example:\n  phalanx export > fleet.toml")]
     Export,
     /// Make the shared list of backends and the rules of rate limits follow a file, in one step
@@ -144,7 +144,7 @@ Examples:
   phalanx apply fleet.toml --prune --dry-run
   phalanx apply fleet.toml --prune")]
     Apply(ApplyOptions),
-    /// List the sources of backends, the agent that writes each, and their faults
+    /// List the sources of backends (DNS or commands), which agent writes each, and their faults
     #[command(after_help = "Example:\n  phalanx sources")]
     Sources,
     /// List the balancers, and whether each answers, obeys and is up to date
@@ -174,10 +174,10 @@ Examples:
         #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
         #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
         wait: Option<Option<std::time::Duration>>,
-        /// End the connections that are still open after this long, where the balancer can
+        /// Close the connections that are still open after this long. Of the agent's balancers, only HAProxy can
         #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
         then_close: Option<std::time::Duration>,
-        /// Wait until old workers have exited, and exit with code 1 if a lost node has never confirmed
+        /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never confirmed the drain
         #[arg(long, requires = "wait")]
         strict: bool,
         /// Cancel the order automatically after this long
@@ -201,15 +201,17 @@ Examples:
     },
     /// Deploy to one backend after the other, without losing a request
     ///
-    /// For each backend: wait for room above the floor, drain it, run --run, wait until --ready passes, undrain it, and
-    /// wait until it has stayed ready in use. The commands run here without a terminal, and get `BACKEND`, `BACKEND_HOST` and
+    /// For each backend, the roll waits until enough others work (--min-ready), drains it, and runs --run. Once --ready
+    /// passes, the roll undrains the backend, and checks that --ready keeps passing under traffic.
+    ///
+    /// Both commands run on this machine without a terminal, with the variables `BACKEND`, `BACKEND_HOST` and
     /// `BACKEND_ADDRESS`. The first failure stops the roll. The exit code is 5 if that leaves a backend out of use, or failing.
     #[command(after_help = r#"Example:
   phalanx roll --pool web --why v2 \
     --run 'ssh -o BatchMode=yes "$BACKEND_HOST" deploy v2' \
     --ready 'curl -fsS -m 2 -o /dev/null "http://$BACKEND_ADDRESS/health"'"#)]
     Roll(RollOptions),
-    /// Switch a backend on again
+    /// Switch a backend on again after `phalanx disable`
     #[command(after_help = "Example:\n  phalanx enable web-1")]
     Enable {
         #[command(flatten)]
@@ -233,8 +235,8 @@ Examples:
     },
     /// Set a backend's weight, relative to the others in its pool
     ///
-    /// The answer says what share of the requests results. `default` returns to the weight of an applied file; if
-    /// `phalanx apply` has never changed the backend, only with the next one.
+    /// The output says what share of the requests the backend now gets. `default` restores the weight from the file of
+    /// `phalanx apply`. If `phalanx apply` has never changed the backend, the file's weight returns only with the next apply.
     #[command(override_usage = "phalanx weight [OPTIONS] <BACKEND>... <WEIGHT>")]
     #[command(after_help = "\
 Examples:
@@ -255,8 +257,8 @@ Examples:
     },
     /// Make this agent's balancers ignore the fleet, until `phalanx thaw`
     ///
-    /// They keep the backends and drains that they have now, and follow only this host's checks. This needs no network,
-    /// and survives a restart.
+    /// The balancers keep their present backends and drains, and follow only this host's health checks. The command needs
+    /// no network, and the agent stays frozen across a restart.
     #[command(after_help = "Example:\n  phalanx freeze")]
     Freeze,
     /// Make this agent's balancers follow the fleet again
@@ -274,16 +276,16 @@ Examples:
         #[command(subcommand)]
         about: Option<LimitsCommand>,
     },
-    /// Show which members may give orders, and what is in the way of enforcing that
+    /// Show which members may give orders, and what must be fixed before roles can be enforced
     ///
-    /// ORPHANS counts the orders that a member holds without a valid signature of a certificate with the grant. An
-    /// operator's agent also lists the orders that it has adopted, and the disputed ones, which it refuses.
+    /// ORPHANS counts a member's stored orders that no valid certificate with the grant has signed. An operator's agent also
+    /// lists the orders that it has adopted (re-signed), and the disputed orders, which only other members hold.
     #[command(after_help = "\
 Examples:
   phalanx roles --check && echo 'ready for roles = \"enforce\"'
   phalanx roles --adopt-from lb-1")]
     Roles {
-        /// Exit with code 1 while there is an obstacle
+        /// Exit with code 1 while roles cannot be enforced yet
         #[arg(long)]
         check: bool,
         /// At an operator: sign the disputed orders that NODE holds. Name only a node that you trust
@@ -306,8 +308,8 @@ Examples:
     ///
     /// A new type has one record per key, and the last writer wins.
     ///
-    /// A value that the table of its type cannot read is stored with a warning, and balancers treat the record as removed.
-    /// An unreadable drain order is refused, because it would end the drain.
+    /// If balancers cannot read the value of a built-in type such as health, the command warns, and balancers treat the
+    /// record as removed. An unreadable drain order is refused, because it would cancel the drain.
     #[command(after_help = "Example:\n  phalanx set flags checkout off --wait 5")]
     Set {
         /// The type of state
@@ -321,10 +323,10 @@ Examples:
         /// Expire the record after this long, unless it is written again
         #[arg(long, value_name = "SECONDS", value_parser = seconds)]
         ttl: Option<std::time::Duration>,
-        /// Send it ahead of other records
+        /// Send the record ahead of other records
         #[arg(long)]
         urgent: bool,
-        /// Wait up to this long until all nodes have it; exit code 1 on timeout
+        /// Wait up to this long until all nodes have the record; exit code 1 on timeout
         #[arg(long, value_name = "SECONDS", value_parser = seconds, conflicts_with_all = ["ttl", "urgent"])]
         wait: Option<std::time::Duration>,
     },
@@ -356,7 +358,7 @@ Examples:
         #[command(flatten)]
         every: Every,
     },
-    /// Explain a node's status
+    /// Explain why a node is alive, suspect or dead
     #[command(after_help = "Example:\n  phalanx explain lb-2")]
     Explain {
         /// The node's id
@@ -409,8 +411,8 @@ pub(crate) enum BackendsCommand {
         /// The backend's zone
         #[arg(long)]
         zone: Option<String>,
-        /// The backend's pool: HAProxy's backend, Envoy's cluster, nginx's upstream. Repeat it for several; they replace
-        /// the present ones
+        /// The backend's pool: HAProxy's backend, Envoy's cluster, nginx's upstream. May be repeated; the given pools replace
+        /// the backend's present pools
         #[arg(long)]
         pool: Vec<String>,
         /// Set a label, which templates see; may be repeated
@@ -449,7 +451,7 @@ pub(crate) enum LimitsCommand {
         /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything; unlimited exempts the keys
         #[arg(value_parser = rule_rate)]
         rate: RuleRate,
-        /// Requests allowed at once after a pause; by default those of one period
+        /// The number of requests allowed at once after a pause. Default: the rate's count, so 100 for 100/s
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         burst: Option<u64>,
         /// Keep the limit in a network partition, at the price of denying more
@@ -470,7 +472,7 @@ pub(crate) enum LimitsCommand {
         /// A key, such as `edge/remote_address=192.0.2.7`
         key: String,
     },
-    /// Give a key its full limits again
+    /// Refill the token buckets of a key
     Reset {
         /// A key, such as `edge/remote_address=192.0.2.7`
         key: String,
@@ -495,7 +497,7 @@ pub(crate) struct ApplyOptions {
     /// Check the file and show the changes, but make none; this needs no grant
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Prune even by a file that has no backend
+    /// Let --prune remove all backends if the file has none
     #[arg(long, requires = "prune")]
     pub(crate) allow_empty: bool,
     #[command(flatten)]
@@ -507,7 +509,7 @@ pub(crate) struct RollOptions {
     /// Backends: NAME, POOL/NAME or HOST:PORT. A host or an IP address takes all its backends together
     #[arg(value_name = "BACKEND", required_unless_present_any = ["pool", "zone"])]
     pub(crate) backends: Vec<String>,
-    /// All backends of this pool; with backends or --zone, only those
+    /// Deploy to all backends of this pool. With BACKEND or --zone, deploy only to the selected backends of this pool
     #[arg(long, value_name = "NAME")]
     pub(crate) pool: Option<String>,
     /// All listed backends of this zone
@@ -519,23 +521,23 @@ pub(crate) struct RollOptions {
     /// The shell command that succeeds while the backend can take requests; it runs every second
     #[arg(long, value_name = "COMMAND")]
     pub(crate) ready: String,
-    /// How long --ready must pass without a failure, before the backend returns and again after. Default: 10s
+    /// How long --ready must pass without a failure: once before the undrain, and again under traffic. Default: 10s
     #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
     pub(crate) steady: Option<std::time::Duration>,
-    /// The backends that must keep working at every balancer, as a number or a share. Repeat it as POOL=COUNT for single
-    /// pools. Default: 50%
+    /// How many backends of each pool must keep working at every balancer, as a number or a share. Repeat the option as
+    /// POOL=COUNT for single pools. Default: 50%
     #[arg(long, value_name = "COUNT")]
     pub(crate) min_ready: Vec<PoolFloor>,
-    /// How many backends may be out at once; the first always goes alone. Default: 1
+    /// How many backends to deploy to in parallel, as far as --min-ready allows. The first backend goes alone. Default: 1
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) at_once: Option<u16>,
-    /// The limit of each step, not counting --steady. Default: 10m
+    /// The timeout of each step, not counting --steady. Default: 10m
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) wait: Option<std::time::Duration>,
-    /// End the connections that are still open after this long of a drain. Where a balancer cannot, deploy anyway
+    /// Close the connections that are still open once a drain has taken this long. If a balancer cannot, deploy anyway
     #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
     pub(crate) then_close: Option<std::time::Duration>,
-    /// Wait until a balancer's old workers have exited, even if they leave the backend alone
+    /// Wait until a balancer's old workers have exited, even if they have no connection to the backend
     #[arg(long)]
     pub(crate) strict: bool,
     /// The reason, shown wherever the roll and its backends are listed
