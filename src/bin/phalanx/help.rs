@@ -63,6 +63,9 @@ fn groups(program: &Command) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[cfg(feature = "agent")]
+    mod commands_page;
+
     use super::*;
 
     #[test]
