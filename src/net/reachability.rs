@@ -29,7 +29,8 @@ impl Obstacle {
     fn of(error: &io::Error, address: SocketAddr) -> Self {
         let family = if address.ip().to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
         match error.kind() {
-            io::ErrorKind::ConnectionRefused => {
+            // Windows reports a closed port as a reset.
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => {
                 Self { text: format!("nobody listens there ({error})"), is_absence: true }
             }
             io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => Self::new(format!(
@@ -145,6 +146,13 @@ mod tests {
         assert!(wrong_family(Ipv6Addr::LOCALHOST.into(), v4).unwrap().text.contains("speaks IPv6 alone"));
         for (bound, address) in [(any_v4, v4), (any_v6, v4), (any_v6, v6)] {
             assert!(wrong_family(bound, address).is_none());
+        }
+    }
+
+    #[test]
+    fn a_refusal_and_a_reset_both_mean_a_closed_port() {
+        for kind in [io::ErrorKind::ConnectionRefused, io::ErrorKind::ConnectionReset] {
+            assert!(Obstacle::of(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into()).is_absence, "{kind}");
         }
     }
 

@@ -65,6 +65,12 @@ struct Live {
     state: UdpSocketState,
 }
 
+impl Live {
+    fn receive(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
+        self.state.recv((&self.io).into(), bufs, meta)
+    }
+}
+
 impl ClosableSocket {
     pub(crate) fn bind(address: SocketAddr) -> Result<Arc<Self>, Error> {
         Self::open(address).map(Arc::new).map_err(|source| {
@@ -138,6 +144,66 @@ impl ClosableSocket {
     pub(crate) fn errors(&self) -> u64 {
         self.errors.load(Relaxed)
     }
+
+    /// Receives a batch of packets. `receive` makes the system call, so that tests can inject another system's errors.
+    fn poll_batch(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+        mut receive: impl FnMut(&Live, &mut [IoSliceMut<'_>], &mut [RecvMeta]) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        let mut pause = lock(&self.pause);
+        if let Some(sleep) = pause.as_mut() {
+            ready!(sleep.as_mut().poll(cx));
+            *pause = None;
+        }
+        let full_batches = self.full_batches.swap(0, Relaxed);
+        let used = bufs.len().min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
+        let bufs = &mut bufs[..used];
+        let meta = &mut meta[..used];
+        loop {
+            let open = read(&self.live);
+            let Some(live) = &*open else { return Poll::Pending };
+            ready!(live.io.poll_recv_ready(cx))?;
+            // A partial batch means that the socket is drained, which saves a system call.
+            let mut taken = None;
+            let result = live.io.try_io(Interest::READABLE, || {
+                let count = receive(live, bufs, meta)?;
+                taken = Some(count);
+                if ALL_AT_ONCE && count < bufs.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            });
+            drop(open); // a log subscriber may stop the node
+            if let Some(count) = taken {
+                if count == used {
+                    self.full_batches.store(full_batches.saturating_add(1), Relaxed);
+                }
+                return Poll::Ready(Ok(count));
+            }
+            match result {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // Windows reports in this way that an earlier packet met a closed port. The socket is sound, and a pause
+                // would let one dead peer delay the packets of all others.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {}
+                Err(error) => {
+                    // quinn would end the endpoint, and with it every connection.
+                    if self.errors.fetch_add(1, Relaxed) == 0 {
+                        tracing::warn!(
+                            error = %OneLine(&error),
+                            advice = "check the memory and the network interfaces",
+                            "the socket fails to receive; trying again every 10 ms"
+                        );
+                    }
+                    let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
+                    if sleep.as_mut().poll(cx).is_pending() {
+                        *pause = Some(sleep);
+                        return Poll::Pending;
+                    }
+                }
+            }
+        }
+    }
 }
 
 impl fmt::Debug for ClosableSocket {
@@ -169,53 +235,7 @@ impl AsyncUdpSocket for ClosableSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut pause = lock(&self.pause);
-        if let Some(sleep) = pause.as_mut() {
-            ready!(sleep.as_mut().poll(cx));
-            *pause = None;
-        }
-        let full_batches = self.full_batches.swap(0, Relaxed);
-        let used = bufs.len().min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
-        let bufs = &mut bufs[..used];
-        let meta = &mut meta[..used];
-        loop {
-            let open = read(&self.live);
-            let Some(live) = &*open else { return Poll::Pending };
-            ready!(live.io.poll_recv_ready(cx))?;
-            // A partial batch means that the socket is drained, which saves a system call.
-            let mut taken = None;
-            let result = live.io.try_io(Interest::READABLE, || {
-                let count = live.state.recv((&live.io).into(), bufs, meta)?;
-                taken = Some(count);
-                if ALL_AT_ONCE && count < bufs.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
-            });
-            drop(open); // a log subscriber may stop the node
-            if let Some(count) = taken {
-                if count == used {
-                    self.full_batches.store(full_batches.saturating_add(1), Relaxed);
-                }
-                return Poll::Ready(Ok(count));
-            }
-            match result {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => {
-                    // quinn would end the endpoint, and with it every connection.
-                    if self.errors.fetch_add(1, Relaxed) == 0 {
-                        tracing::warn!(
-                            error = %OneLine(&error),
-                            advice = "check the memory and the network interfaces",
-                            "the socket fails to receive; trying again every 10 ms"
-                        );
-                    }
-                    let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
-                    if sleep.as_mut().poll(cx).is_pending() {
-                        *pause = Some(sleep);
-                        return Poll::Pending;
-                    }
-                }
-            }
-        }
+        self.poll_batch(cx, bufs, meta, Live::receive)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -321,6 +341,36 @@ mod tests {
             }
             assert_eq!(tokio::time::timeout(Duration::from_secs(30), writers.count()).await, Ok(3));
         }
+    }
+
+    /// Receives a packet on a socket whose first three receives fail. Returns the counted errors and the time of the pauses.
+    async fn receive_after_errors(kind: io::ErrorKind) -> (u64, Duration) {
+        let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
+        sender.send_to(b"packet", socket.address).unwrap();
+        let mut room = [0; 6];
+        let mut errors = std::iter::repeat_n(kind, 3);
+        let begun = crate::util::clock::monotonic();
+        let received = std::future::poll_fn(|cx| {
+            let bufs = &mut [IoSliceMut::new(&mut room)];
+            socket.poll_batch(cx, bufs, &mut [RecvMeta::default()], |live, bufs, meta| match errors.next() {
+                Some(kind) => Err(kind.into()),
+                None => live.receive(bufs, meta),
+            })
+        });
+        assert_eq!(received.await.unwrap(), 1);
+        assert_eq!(&room, b"packet");
+        (socket.errors(), begun.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reset_from_a_closed_port_is_no_error_and_delays_no_packet() {
+        assert_eq!(receive_after_errors(io::ErrorKind::ConnectionReset).await, (0, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn any_other_receive_error_is_counted_and_retried_after_a_pause() {
+        assert_eq!(receive_after_errors(io::ErrorKind::OutOfMemory).await, (3, Duration::from_millis(30)));
     }
 
     #[cfg(target_os = "linux")]
