@@ -15,9 +15,9 @@ pub(super) fn remedy(path: &Path, owner: u32) -> String {
                 root), in Docker mode: 0400 and uid at the secret, on a host chmod 600"
             .into();
     }
-    match own_uid() {
+    match rustix::process::geteuid().as_raw() {
         // `chmod` alone would lock this process out as well.
-        Some(uid) if uid != owner && uid != 0 => {
+        uid if uid != owner && uid != 0 => {
             format!("run as root: chown {uid} {shown} && chmod 600 {shown}")
         }
         _ => format!("run: chmod 600 {shown}"),
@@ -30,13 +30,6 @@ pub(super) fn remedy_for_unreadable(path: &Path) -> &'static str {
     } else {
         "let the user this process runs as read it"
     }
-}
-
-/// The process's user id, on systems with `/proc`.
-fn own_uid() -> Option<u32> {
-    use std::os::unix::fs::MetadataExt;
-
-    fs::metadata("/proc/self").ok().map(|metadata| metadata.uid())
 }
 
 fn is_mounted_read_only(path: &Path) -> bool {

@@ -164,6 +164,7 @@ fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
     if !files::is_trusted_user(fs::symlink_metadata(socket)?.uid()) {
         return Err(ErrorKind::NotFound.into());
     }
+    set_timeouts(&stream)?;
     send(&stream, question)?;
     let answer: Answer = receive(&stream)?;
     if answer.format == FORMAT { Ok(answer.open) } else { Err(ErrorKind::InvalidData.into()) }
@@ -197,6 +198,7 @@ impl Inner {
     }
 
     fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
+        set_timeouts(stream)?;
         let question: Question = receive(stream)?;
         if question.format != FORMAT {
             return Err(ErrorKind::InvalidData.into());
@@ -235,14 +237,18 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Re
     }
 }
 
+/// Limits reads and writes. This precedes the exchange, because macOS refuses the options once the other end has closed.
+fn set_timeouts(stream: &UnixStream) -> io::Result<()> {
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))
+}
+
 fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
-    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(&rmp_serde::to_vec_named(message).map_err(io::Error::other)?)?;
     stream.shutdown(Shutdown::Write)
 }
 
 fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     let mut bytes = Vec::new();
     stream.take(MESSAGE_LEN_MAX).read_to_end(&mut bytes)?;
     rmp_serde::from_slice(&bytes).map_err(io::Error::other)
