@@ -1,9 +1,8 @@
-//! Emulates delay, loss, reordering and bandwidth between sites. A site is the third octet of an IPv4 address.
+//! Emulates delay, loss, reordering and bandwidth between sites. Each site has a number.
 
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -65,9 +64,8 @@ impl Links {
         Some(*line - now)
     }
 
-    /// Puts a packet on its way, unless it is lost.
-    pub(crate) fn carry(&self, (from, to): (SocketAddr, SocketAddr), packet: &[u8], way: &Way) {
-        let [from, to] = [from, to].map(place);
+    /// Puts a packet on its way from one site to another, unless it is lost.
+    pub(crate) fn carry(&self, (from, to): (u8, u8), packet: &[u8], way: &Way) {
         let cut_off = *self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut delay, mut is_late) = (Duration::ZERO, false);
         if from != to {
@@ -80,13 +78,6 @@ impl Links {
             is_late = chance.u32(..1_000) < self.overtaken;
         }
         let _ = way.0.try_send((Instant::now() + delay, is_late, packet.to_vec())); // dropped if full
-    }
-}
-
-fn place(address: SocketAddr) -> u8 {
-    match address.ip() {
-        IpAddr::V4(ip) => ip.octets()[2],
-        IpAddr::V6(_) => 0,
     }
 }
 

@@ -21,7 +21,7 @@ use phalanx::{
 };
 use tokio::net::UdpSocket;
 
-use self::links::Links;
+use self::{links::Links, relay::Network};
 
 const ZONES: [&str; 3] = ["fra", "nyc", "sin"];
 const NODES_EACH: u8 = 2;
@@ -37,23 +37,20 @@ struct Node {
 impl Node {
     async fn start(
         authority: &Authority,
-        links: &Arc<Links>,
+        network: &Arc<Network>,
         (zone, number): (usize, u8),
         seed: Option<SocketAddr>,
     ) -> Result<(Self, SocketAddr), Box<dyn Error>> {
-        let place = u8::try_from(zone + 1)?;
-        let host = Ipv4Addr::new(127, 0, place, number);
-        let door = UdpSocket::bind((host, 0)).await?;
+        let door = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = door.local_addr()?;
         let name = format!("{}-{number}", ZONES[zone]);
 
         let mut config = Config::default();
         config.enabled = true;
         config.zone = Some(ZONES[zone].into());
-        config.bind_address = host.into();
+        config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.advertise_address = Some(address.to_string()); // the relay's address
-        config.seeds = seed.iter().map(ToString::to_string).collect();
         config.identity = Some(authority.issue(&NodeId::new(&*name)?)?);
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(400);
@@ -65,7 +62,11 @@ impl Node {
             heard.lock().unwrap_or_else(PoisonError::into_inner).push(event.clone());
         });
         let served = cluster.start().await?.ok_or("it is enabled")?.address;
-        tokio::spawn(relay::serve(Arc::clone(links), door, served));
+        network.attach(served, u8::try_from(zone + 1)?, door);
+        // A real node has `config.seeds`. This one can dial only now that the relays know its port.
+        if let Some(seed) = seed {
+            cluster.join(&[seed.to_string()]).await?;
+        }
         Ok((Self { name, zone: ZONES[zone], cluster, events }, address))
     }
 
@@ -105,11 +106,11 @@ impl Story {
 async fn main() -> Result<(), Box<dyn Error>> {
     let story = Story(Instant::now());
     let authority = Authority::generate("edge")?;
-    let links = Arc::new(Links::new(Duration::from_millis(40)));
+    let network = Network::new(Links::new(Duration::from_millis(40)));
     let (mut nodes, mut seed) = (Vec::new(), None);
     for zone in 0..ZONES.len() {
         for number in 1..=NODES_EACH {
-            let (node, address) = Node::start(&authority, &links, (zone, number), seed).await?;
+            let (node, address) = Node::start(&authority, &network, (zone, number), seed).await?;
             seed.get_or_insert(address);
             nodes.push(node);
         }
@@ -134,7 +135,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .await?;
     story.tell("and everywhere", || nodes.iter().all(|node| has(node, "/api", "v1"))).await?;
 
-    *links.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = Some(2);
+    *network.links.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = Some(2);
     story.note("the links of nyc are cut");
     let (cut, rest): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.zone == "nyc");
     story
@@ -151,7 +152,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     cut[0].cluster.broadcast("routes", "/status", "v1")?;
     story.note("both sides go on: fra-1 writes /api, nyc-1 writes /status");
 
-    *links.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *network.links.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = None;
     story.note("the links are mended");
     story.tell("all six see one another again", || all_see(size)).await?;
     story

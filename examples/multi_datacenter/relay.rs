@@ -2,48 +2,75 @@
 
 use std::{
     collections::{HashMap, hash_map::Entry},
-    io,
+    io::{self, ErrorKind},
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use tokio::net::UdpSocket;
 
 use crate::links::{Links, PACKET_MAX, Way};
 
-/// Passes packets on between a node and all that reach it through `door`.
-pub(crate) async fn serve(links: Arc<Links>, door: UdpSocket, node: SocketAddr) -> io::Result<()> {
-    let door = Arc::new(door);
-    let mut clients: HashMap<SocketAddr, Way> = HashMap::new();
-    let mut packet = vec![0; PACKET_MAX];
-    loop {
-        let (len, client) = door.recv_from(&mut packet).await?;
-        if let Entry::Vacant(new) = clients.entry(client) {
-            // The node sees another port on the client's host, as behind a NAT.
-            let back = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
-            back.connect(node).await?;
-            let there = Arc::clone(&back);
-            new.insert(Way::to(move |packet| there.try_send(packet).map(drop)));
-            tokio::spawn(answer(Arc::clone(&links), back, Arc::clone(&door), node, client));
+/// The links between the sites, and the nodes at each site.
+pub(crate) struct Network {
+    pub(crate) links: Links,
+    /// The site of each node's socket. Only the ports differ, since macOS has no IPv4 loopback address but 127.0.0.1.
+    sites: Mutex<HashMap<SocketAddr, u8>>,
+}
+
+impl Network {
+    pub(crate) fn new(links: Links) -> Arc<Self> {
+        Arc::new(Self { links, sites: Mutex::default() })
+    }
+
+    /// Puts a node at a site, where the other nodes reach it through `door`.
+    pub(crate) fn attach(self: &Arc<Self>, node: SocketAddr, site: u8, door: UdpSocket) {
+        self.sites.lock().unwrap_or_else(PoisonError::into_inner).insert(node, site);
+        tokio::spawn(Arc::clone(self).serve(Arc::new(door), node));
+    }
+
+    /// Passes packets on between a node and all that reach it through `door`.
+    async fn serve(self: Arc<Self>, door: Arc<UdpSocket>, node: SocketAddr) -> io::Result<()> {
+        let mut clients: HashMap<SocketAddr, Way> = HashMap::new();
+        let mut packet = vec![0; PACKET_MAX];
+        loop {
+            let (len, client) = receive(&door, &mut packet).await?;
+            // Like a firewall, the relay admits only the nodes' own ports.
+            let Some((from, to)) = self.site_of(client).zip(self.site_of(node)) else { continue };
+            if let Entry::Vacant(new) = clients.entry(client) {
+                // The node sees another port on the client's host, as behind a NAT.
+                let back = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
+                back.connect(node).await?;
+                let there = Arc::clone(&back);
+                new.insert(Way::to(move |packet| there.try_send(packet).map(drop)));
+                let door = Arc::clone(&door);
+                let way_back = Way::to(move |packet| door.try_send_to(packet, client).map(drop));
+                tokio::spawn(Arc::clone(&self).answer(back, (to, from), way_back));
+            }
+            self.links.carry((from, to), &packet[..len], &clients[&client]);
         }
-        if let Some(way) = clients.get(&client) {
-            links.carry((client, node), &packet[..len], way);
+    }
+
+    /// Passes the node's answers back to one client.
+    async fn answer(self: Arc<Self>, back: Arc<UdpSocket>, sites: (u8, u8), way: Way) -> io::Result<()> {
+        let mut packet = vec![0; PACKET_MAX];
+        loop {
+            let (len, _) = receive(&back, &mut packet).await?;
+            self.links.carry(sites, &packet[..len], &way);
         }
+    }
+
+    fn site_of(&self, node: SocketAddr) -> Option<u8> {
+        self.sites.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
 }
 
-/// Passes the node's answers back to one client.
-async fn answer(
-    links: Arc<Links>,
-    back: Arc<UdpSocket>,
-    door: Arc<UdpSocket>,
-    node: SocketAddr,
-    client: SocketAddr,
-) -> io::Result<()> {
-    let way = Way::to(move |packet| door.try_send_to(packet, client).map(drop));
-    let mut packet = vec![0; PACKET_MAX];
+/// Receives a packet. Skips the errors by which Windows reports that an earlier packet met a closed port.
+async fn receive(socket: &UdpSocket, packet: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
     loop {
-        let len = back.recv(&mut packet).await?;
-        links.carry((node, client), &packet[..len], &way);
+        match socket.recv_from(packet).await {
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
+            received => return received,
+        }
     }
 }

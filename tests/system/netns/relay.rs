@@ -2,7 +2,12 @@
 //! goes from one to another, and a relay on it sends that on in the sender's name, if and when it arrives. Nodes see nothing
 //! of it but the time it takes.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
@@ -99,6 +104,14 @@ async fn pass_on(links: Arc<Links>, sockets: Arc<BTreeMap<SocketAddr, Arc<UdpSoc
             let socket = Arc::clone(socket);
             Way::to(move |packet| socket.try_send_to(packet, node).map(drop))
         });
-        links.carry((sender, node), &packet[..len], way);
+        links.carry((site(sender), site(node)), &packet[..len], way);
+    }
+}
+
+/// A node's site, which is the third octet of its address.
+fn site(address: SocketAddr) -> u8 {
+    match address.ip() {
+        IpAddr::V4(ip) => ip.octets()[2],
+        IpAddr::V6(_) => 0,
     }
 }
