@@ -1,5 +1,5 @@
 //! A complete proxy on hyper for the pool `web`, with the pool `backup` for when all of that is drained or down. It reads
-//! `cluster.toml`, and takes the commands of `phalanx` at `proxy.sock`.
+//! `cluster.toml`, and on Unix takes the commands of `phalanx` at `proxy.sock`.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
@@ -20,8 +20,9 @@ use hyper_util::service::TowerToHyperService;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use phalanx::lb::{Fleet, Http2Client, Picked, Pool, PoolBody, UpstreamError};
 use phalanx::lb::{LimitLayer, LimitRules, Limits, client_key};
-use phalanx::{Cluster, Config, control::Control};
+use phalanx::{Cluster, Config};
 use tokio::net::{TcpListener, TcpStream};
+#[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -69,12 +70,19 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         Some(format!("edge/remote_address={}", client_key(*head.extensions.get::<IpAddr>()?)))
     });
     cluster.start().await?;
-    let _control =
-        Control::new(&cluster).with_fleet(&fleet).with_limit_rules(&rules).serve("proxy.sock").await?;
+    #[cfg(unix)]
+    let _control = phalanx::control::Control::new(&cluster)
+        .with_fleet(&fleet)
+        .with_limit_rules(&rules)
+        .serve("proxy.sock")
+        .await?;
     let pools = [open_pool(&fleet, "web").await?, open_pool(&fleet, "backup").await?];
     let proxy = Arc::new(Proxy { pools, limit, is_stopping: watch::Sender::new(false) });
 
+    #[cfg(unix)]
     let mut terminate = signal(SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_c()?;
     let listener = TcpListener::bind(env::var("LISTEN").unwrap_or("127.0.0.1:8080".into())).await?;
     loop {
         let (stream, visitor) = tokio::select! {

@@ -89,6 +89,8 @@
 
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
 compile_error!("phalanx needs one of the features `aws-lc-rs` (the default) and `ring`");
+#[cfg(all(feature = "agent", not(unix)))]
+compile_error!("the agent needs Unix; leave out the features `agent`, `ui` and `envoy-limits`");
 
 mod cluster;
 mod config;
@@ -240,10 +242,10 @@ pub mod for_command {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[cfg(feature = "testing")]
+    #[cfg(all(feature = "testing", unix))]
     #[doc = include_str!("../docs/library.md")]
     struct Library;
-    #[cfg(all(feature = "control", feature = "tower"))]
+    #[cfg(all(feature = "control", feature = "tower", unix))]
     #[doc = include_str!("../docs/balancer.md")]
     struct Balancer;
     #[doc = include_str!("../docs/limits.md")]

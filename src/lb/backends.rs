@@ -101,7 +101,7 @@ impl Backend {
     }
 
     /// The entry as a server of each of its pools; none if it has no address.
-    #[cfg(feature = "control")]
+    #[cfg(all(feature = "control", unix))]
     pub(crate) fn servers(&self, name: &str) -> Vec<super::PoolServer> {
         let Some(text) = &self.address else { return Vec::new() };
         let address = text.parse().ok();
@@ -137,7 +137,7 @@ impl Backend {
     }
 
     /// Refuses a pool or a zone that a person cannot have meant, with its key. The library and sources accept any name.
-    #[cfg(feature = "control")]
+    #[cfg(all(feature = "control", unix))]
     pub(crate) fn check_typed(&self) -> Result<(), (&'static str, String)> {
         let pools = self.pools().map(|pool| ("pool", pool));
         for (key, name) in pools.chain(self.zone.as_deref().map(|zone| ("zone", zone))) {

@@ -281,6 +281,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Flushes a directory's entries to disk.
+#[cfg_attr(not(unix), allow(unused_variables, reason = "only Unix can flush a directory"))]
 pub(crate) fn sync(dir: &Path) -> io::Result<()> {
     #[cfg(test)]
     tests::SYNCED.with_borrow_mut(|synced| synced.push(dir.into()));

@@ -220,7 +220,7 @@ fn base64_value(digit: u8) -> u8 {
 }
 
 /// The first five names, and the number of the others.
-#[cfg(any(feature = "authority", feature = "control"))]
+#[cfg(any(feature = "authority", all(feature = "control", unix)))]
 pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut names = names.into_iter();
     let first: Vec<_> = names.by_ref().take(5).map(|name| name.as_ref().to_owned()).collect();

@@ -37,7 +37,7 @@ pub(in crate::driver) struct Renewals {
     /// The serial number of the node's certificate, if a list has revoked it.
     revoked: Option<String>,
     /// The serial number of the node's certificate, while an issuer calls it revoked without proof and none contradicts it.
-    #[cfg(any(feature = "authority", feature = "control"))]
+    #[cfg(any(feature = "authority", all(feature = "control", unix)))]
     pub(super) called_revoked: Option<String>,
 }
 
@@ -105,7 +105,7 @@ impl Driver {
     }
 
     /// Whether the certificate in use is revoked, by a list or by the word of an issuer.
-    #[cfg(any(feature = "authority", feature = "control"))]
+    #[cfg(any(feature = "authority", all(feature = "control", unix)))]
     pub(crate) fn is_revoked(&self) -> bool {
         let settings = lock(&self.settings);
         let in_use = settings.identity.as_ref().map(Identity::serial);

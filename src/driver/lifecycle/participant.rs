@@ -15,7 +15,7 @@ pub(crate) enum ParticipantDuty {
     /// Send the peers all that they lack. The participant limits the time.
     Flush,
     /// Reply with the whole state, for the next process.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    #[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
     Export,
     /// Take the state of the previous process.
     Import(Vec<u8>),

@@ -42,7 +42,7 @@ impl Stage {
     }
 }
 
-#[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+#[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum HandOver {
     #[default]

@@ -382,7 +382,7 @@ impl Driver {
     }
 
     /// With `persist-state`, writes the records to the disk now, and fails with the reason if they are not there.
-    #[cfg(feature = "control")]
+    #[cfg(all(feature = "control", unix))]
     pub(crate) async fn save(&self) -> Result<(), String> {
         let Some(file) = self.state_file().filter(|file| file.with_records) else { return Ok(()) };
         // A file that is written before the old one is loaded would lack its records.
@@ -393,7 +393,7 @@ impl Driver {
     }
 
     /// With `persist-state`, the reason why a restart would lose records.
-    #[cfg(feature = "control")]
+    #[cfg(all(feature = "control", unix))]
     pub(crate) fn save_fault(&self) -> Option<String> {
         let file = self.state_file().filter(|file| file.with_records)?;
         let run = self.run()?;

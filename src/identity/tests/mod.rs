@@ -14,6 +14,7 @@ mod paths;
 mod requests;
 mod revocation;
 mod rotation;
+#[cfg(unix)]
 #[path = "../../../tests/support/skip.rs"]
 mod skip;
 

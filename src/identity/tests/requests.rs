@@ -174,5 +174,6 @@ fn the_record_survives_its_directory_and_a_damaged_file_is_named() {
     assert!(Authority::load(dir.path()).is_ok());
     fs::write(dir.path().join("issued/x.pem"), authority.ca_pem()).unwrap();
     let error = Authority::load(dir.path()).unwrap_err().to_string();
-    assert!(error.contains("issued/x.pem") && error.contains("counts as never issued"), "{error}");
+    let name = Path::new("issued").join("x.pem").display().to_string();
+    assert!(error.contains(&name) && error.contains("counts as never issued"), "{error}");
 }

@@ -36,7 +36,10 @@ pub(crate) struct Author {
 
 impl Author {
     /// A time that is out of range counts as 1970.
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket shows authors"))]
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        expect(dead_code, reason = "only the control socket shows authors")
+    )]
     pub(crate) fn time(&self) -> SystemTime {
         UNIX_EPOCH.checked_add(Duration::from_millis(self.at_ms)).unwrap_or(UNIX_EPOCH)
     }

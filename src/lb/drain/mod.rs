@@ -560,7 +560,7 @@ impl Drains {
     }
 
     /// Updates drain progress with the load of the processes that had this node before.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    #[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
     pub(super) fn note_earlier(&self, load: Option<EarlierLoad>) {
         self.0.table.act(|logic, _, changes| logic.note_earlier(load, changes));
     }

@@ -199,7 +199,7 @@ impl Locals {
         balancers.iter().find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
     }
 
-    #[cfg(feature = "control")]
+    #[cfg(all(feature = "control", unix))]
     pub(in crate::lb) fn set_saved(&self, saved: Option<Result<BTreeSet<String>, String>>) {
         *write(&self.saved) = saved;
     }

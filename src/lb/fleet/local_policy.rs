@@ -108,7 +108,10 @@ impl Fleet {
     }
 
     /// The status of each external balancer of this node, and the pools that it can use.
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        expect(dead_code, reason = "only the control socket asks")
+    )]
     pub(super) fn balancer_statuses(&self) -> BTreeMap<String, (BalancerStatus, Option<BTreeSet<String>>)> {
         let own = self.own_status();
         let status = |view: &BalancerView| match &own {

@@ -8,17 +8,17 @@
 //! tests an order against all of them. `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is
 //! on the disk, and `replaced_process` keeps drains true through an upgrade. `reporting` has a program's metrics.
 
-#[cfg(feature = "control")]
+#[cfg(all(feature = "control", unix))]
 mod all_records;
 mod balancer;
 mod gate;
 #[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
 mod host_names;
 mod local_policy;
-#[cfg(feature = "control")]
+#[cfg(all(feature = "control", unix))]
 mod margins;
 mod memory_file;
-#[cfg(feature = "control")]
+#[cfg(all(feature = "control", unix))]
 mod own_record;
 mod peer_queries;
 mod pools;
@@ -29,9 +29,9 @@ mod replaced_process;
 #[cfg(feature = "metrics")]
 mod reporting;
 mod requests;
-#[cfg(feature = "control")]
+#[cfg(all(feature = "control", unix))]
 mod saving;
-#[cfg(feature = "control")]
+#[cfg(all(feature = "control", unix))]
 mod shares;
 mod unused;
 mod views;
@@ -45,7 +45,7 @@ use std::{fmt, path::PathBuf, time::Duration};
     allow(unreachable_pub, reason = "only the agent is outside the crate")
 )]
 pub use self::host_names::Names;
-#[cfg(feature = "control")]
+#[cfg(all(feature = "control", unix))]
 pub(crate) use self::{
     all_records::{BalancerRecords, MemberRecord},
     margins::{FloorAnswers, PoolChange},

@@ -309,7 +309,7 @@ impl FleetViews {
     }
 
     /// Obeys the drains that the node's new process relays or, with `None`, this process's own state again.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    #[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
     pub(super) fn relay(&self, drained: Option<BTreeSet<Arc<str>>>) {
         if *read(&self.relayed) == drained {
             return;
@@ -326,7 +326,7 @@ impl FleetViews {
     }
 
     /// The backends whose drains this process obeys.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    #[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
     pub(super) fn drained(&self) -> BTreeSet<Arc<str>> {
         self.gate.all(Exclusion::Drain).into_iter().collect()
     }

@@ -161,7 +161,10 @@ impl Steering {
         self.pools.get(pool).is_some_and(|pool| pool.verdicts > 0)
     }
 
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket shares them"))]
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        expect(dead_code, reason = "only the control socket shares them")
+    )]
     pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
         self.exceptions.iter().filter_map(|name| Some((name, &*self.members.get(name)?.pool_entries)))
     }

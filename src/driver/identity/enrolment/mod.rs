@@ -220,7 +220,7 @@ impl Driver {
     }
 
     /// The reason why the node cannot get or save its next certificate.
-    #[cfg(feature = "control")]
+    #[cfg(all(feature = "control", unix))]
     pub(crate) fn renewal_fault(&self) -> Option<String> {
         lock(&self.enrolment.fault).clone()
     }

@@ -2,6 +2,7 @@
 
 mod address;
 #[cfg(any(test, all(feature = "control", unix)))]
+#[cfg_attr(not(all(feature = "control", unix)), allow(dead_code, reason = "the tests use a part"))]
 pub(crate) mod normalise;
 mod pattern;
 #[cfg(test)]

@@ -93,7 +93,10 @@ impl Protocol {
     }
 
     /// The node and the certificate's serial number that signed the record or tombstone under a key.
-    #[cfg_attr(not(feature = "control"), allow(dead_code, reason = "only the control socket logs orders"))]
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        allow(dead_code, reason = "only the control socket logs orders")
+    )]
     pub(crate) fn certificate_of(&self, of: &StateType, key: &str, now: Now) -> Option<(NodeId, String)> {
         let RecordBatch { source, epoch, records, .. } = self.store.batch_under(of, key, &self.me, now)?;
         let is_unsent = source == self.me
