@@ -21,7 +21,7 @@ use crate::support::{
     agents::Desk,
     nodes::{id, node, started},
     process::{Outcome, Process, outcome},
-    skip::skip,
+    skip::require_script,
     wait::{LIMIT, until},
 };
 
@@ -468,6 +468,9 @@ async fn watch_prints_events_as_they_happen() {
 
 #[tokio::test]
 async fn top_follows_backend_events_and_restores_the_terminal() {
+    if !require_script() {
+        return;
+    }
     let desk = Desk::new();
     let agent = desk.start("lb-1", &[]).await;
     let phalanx = env!("CARGO_BIN_EXE_phalanx");
@@ -479,9 +482,7 @@ async fn top_follows_backend_events_and_restores_the_terminal() {
         .env("TERM", "xterm")
         .env_remove("NO_COLOR");
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let Ok(mut script) = command.spawn() else {
-        return skip("script, which provides a terminal, is not installed");
-    };
+    let mut script = command.spawn().unwrap();
     let mut out = script.stdout.take().unwrap();
     let (mut output, mut part) = (String::new(), [0; 4_096]);
     // It draws once a second, so this loop ends.

@@ -13,7 +13,7 @@ use crate::support::{
     agents::{Agent, Desk},
     ports::reserved_udp_port,
     process::outcome,
-    skip::require,
+    skip::require_openssl,
     wait::until,
 };
 
@@ -51,7 +51,7 @@ async fn one_command_takes_a_new_host_into_the_cluster_and_its_token_works_once(
     assert!(desk.line("doctor --config lb-4/agent.toml", 0).contains("lb-4 of cluster edge"));
     assert!(desk.line("inspect token", 0).contains("a token, whose key is not shown"));
     desk.ok(&node, &["reload"]);
-    if require("openssl", "version") {
+    if require_openssl() {
         assert_openssl_accepts(&desk, "lb-4");
     }
 
@@ -154,7 +154,7 @@ async fn fifty_hosts_enrol_at_once_from_one_group_token() {
     let ids: BTreeSet<_> = hosts.iter().map(|host| desk.identity(host).node_id().unwrap()).collect();
     assert_eq!(ids.len(), 50);
     assert!(desk.line("enrol --token-file token --out one-more", 3).contains("used up"));
-    if require("openssl", "version") {
+    if require_openssl() {
         hosts.iter().step_by(10).for_each(|host| assert_openssl_accepts(&desk, host));
     }
 }

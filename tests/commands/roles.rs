@@ -11,7 +11,7 @@ use crate::support::{
     agents::{Agent, Desk},
     nodes::id,
     process::outcome,
-    skip::require,
+    skip::require_script,
     wait::until,
 };
 
@@ -163,7 +163,7 @@ async fn an_order_without_the_grant_fails_first_and_names_the_operators() {
         run(&desk, &job, line, 0);
         assert_eq!(logged(&plain, line).await["signer"]["node_id"], "job");
     }
-    if require("script", "--version") {
+    if require_script() {
         for (agent, is_asked) in [(&job, true), (&plain, false)] {
             let mut terminal = Command::new("script");
             terminal.args(["-qc", "\"$PROGRAM\" drain web-1", "/dev/null"]).stdin(Stdio::null());

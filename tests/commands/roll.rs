@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::support::{
     agents::{Agent, Desk, PHALANX},
     process::{Process, outcome},
-    skip::require,
+    skip::require_script,
     wait::until,
 };
 
@@ -310,7 +310,7 @@ async fn with_roles_only_an_operator_rolls_and_no_other_member_can_claim_a_pool(
 
 #[tokio::test]
 async fn a_terminal_shows_the_current_step_and_one_line_for_each_backend() {
-    if !require("script", "--version") {
+    if !require_script() {
         return;
     }
     let desk = Desk::new();
@@ -331,7 +331,7 @@ async fn a_terminal_shows_the_current_step_and_one_line_for_each_backend() {
 
 #[tokio::test]
 async fn a_command_that_asks_at_the_terminal_fails_at_once() {
-    if !require("script", "--version") {
+    if !require_script() {
         return;
     }
     let desk = Desk::new();
@@ -348,7 +348,7 @@ async fn a_command_that_asks_at_the_terminal_fails_at_once() {
 
 #[tokio::test]
 async fn an_answer_to_a_remote_prompt_is_neither_echoed_nor_left_for_the_shell() {
-    if !require("script", "--version") {
+    if !require_script() {
         return;
     }
     let desk = Desk::new();

@@ -213,7 +213,7 @@ async fn one_host_cannot_keep_another_from_the_numbers() {
         Ok(stream)
     };
     let Ok(slow) = (0..300).map(slow).collect::<std::io::Result<Vec<_>>>() else {
-        return skip("this host cannot connect from 127.0.0.2");
+        return skip("it needs 300 open files, and the address 127.0.0.2, which Linux has");
     };
     assert_eq!(status(&get(site, "/metrics")), "200");
     let mut first = &slow[0];
@@ -243,7 +243,7 @@ async fn a_stalled_stream_is_disconnected() {
     let mut stream = TcpStream::from(socket);
     stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
     if !Path::new("/proc/net/tcp").exists() {
-        return skip("only /proc shows whether the agent has closed its end");
+        return skip("only Linux's /proc shows whether the agent has closed its end");
     }
     // A reading of /proc/net/tcp may miss or repeat rows while other sockets come and go, so it only finds the socket.
     let mut link = None;

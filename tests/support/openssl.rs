@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, process::Command};
 use phalanx::Identity;
 use tempfile::TempDir;
 
-use crate::support::skip::require;
+use crate::support::skip::require_openssl;
 
 /// The extensions of a CA certificate.
 pub(crate) const AUTHORITY: &str =
@@ -19,7 +19,7 @@ pub(crate) struct OpenSsl(TempDir);
 impl OpenSsl {
     /// `None` where it is not installed.
     pub(crate) fn new() -> Option<Self> {
-        require("openssl", "version").then(|| Self(tempfile::tempdir().unwrap()))
+        require_openssl().then(|| Self(tempfile::tempdir().unwrap()))
     }
 
     pub(crate) fn path(&self, file: &str) -> PathBuf {

@@ -1,6 +1,9 @@
 //! Reserves ports on loopback for servers that bind them later, or again after a restart.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::{
+    io::ErrorKind,
+    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+};
 
 /// A TCP port that refuses connections until a server binds it with `SO_REUSEADDR`.
 ///
@@ -24,7 +27,9 @@ pub(crate) fn reserved_udp_port() -> SocketAddr {
     for port in 12_000..30_000 {
         let Ok(claim) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) else { continue };
         std::mem::forget(claim);
-        if !cfg!(target_os = "linux") || UdpSocket::bind((Ipv4Addr::new(127, 0, 79, 1), port)).is_ok() {
+        // A host without that address, such as a Mac, has to do without the probe.
+        let probe = UdpSocket::bind((Ipv4Addr::new(127, 0, 79, 1), port));
+        if probe.err().is_none_or(|error| error.kind() == ErrorKind::AddrNotAvailable) {
             return (Ipv4Addr::LOCALHOST, port).into();
         }
     }

@@ -32,6 +32,28 @@ pub(crate) fn require(program: &str, argument: &str) -> bool {
     is_installed
 }
 
+/// Whether `openssl` is OpenSSL's. Skips the test if not: that of macOS is `LibreSSL`, which has other options.
+#[track_caller]
+pub(crate) fn require_openssl() -> bool {
+    require_from("OpenSSL", "openssl", "version")
+}
+
+/// Whether `script`, which provides a terminal, is that of util-linux. Skips the test if not: BSD's has other options.
+#[track_caller]
+pub(crate) fn require_script() -> bool {
+    require_from("util-linux", "script", "--version")
+}
+
+#[track_caller]
+fn require_from(project: &str, program: &str, argument: &str) -> bool {
+    let answer = Command::new(program).arg(argument).output();
+    let is_installed = answer.is_ok_and(|run| String::from_utf8_lossy(&run.stdout).contains(project));
+    if !is_installed {
+        skip(&format!("{project}'s {program} is not installed"));
+    }
+    is_installed
+}
+
 /// Finds a program by the variable of its name, such as `HAPROXY`, or on the `PATH`. Skips the test if it is missing.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let variable = program.to_uppercase().replace('-', "_");

@@ -162,7 +162,8 @@ mod tests {
     #[test]
     fn a_host_has_its_own_addresses_and_no_others() {
         let is_ours = |ip: &str| is_local(ip.parse().unwrap());
-        assert!(is_ours("127.0.0.1") && is_ours("127.0.0.2"));
+        assert!(is_ours("127.0.0.1"));
+        assert_eq!(is_ours("127.0.0.2"), UdpSocket::bind("127.0.0.2:0").is_ok(), "Linux has it, macOS not");
         assert!(!is_ours("192.0.2.1") && !is_ours("2001:db8::1"));
         assert!(!is_ours("0.0.0.0") && !is_ours("::"));
         assert!(!is_ours("239.1.2.3") && !is_ours("ff02::1"), "a group can be bound, and is no host");

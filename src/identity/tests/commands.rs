@@ -21,7 +21,7 @@ fn run_in(dir: &Path, script: &str) {
 
 #[test]
 fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
-    if !skip::require("openssl", "version") {
+    if !skip::require_openssl() {
         return;
     }
     let ([ca, node, _, list], dir) = (recipes(), tempfile::tempdir().unwrap());
@@ -57,7 +57,7 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
 
 #[test]
 fn the_openssl_commands_grant_by_the_subject_that_they_set_and_never_by_the_request() {
-    if !skip::require("openssl", "version") {
+    if !skip::require_openssl() {
         return;
     }
     let ([ca, node, operator, _], dir) = (recipes(), tempfile::tempdir().unwrap());

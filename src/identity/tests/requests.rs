@@ -85,7 +85,7 @@ fn a_changed_or_cut_request_is_refused_and_never_panics() {
 fn a_weak_key_is_refused_though_it_proves_itself() {
     use std::process::Command;
 
-    if !skip::require("openssl", "version") {
+    if !skip::require_openssl() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
