@@ -13,6 +13,8 @@ COPY . .
 RUN cargo install --locked --path . --features ui,srv,envoy-limits --root /out
 
 FROM debian:bookworm-slim
+# Health checks over HTTPS trust the system's roots, unless they name a CA.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 RUN install -d -o 10001 -g 10001 -m 0711 /run/phalanx && install -d -o 10001 -g 10001 -m 0700 /var/lib/phalanx
 COPY --from=build /out/bin/phalanx /usr/local/bin/phalanx
 ENV PHALANX_SOCKET=/run/phalanx/agent.sock
