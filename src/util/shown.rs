@@ -167,7 +167,9 @@ pub(crate) fn is_random(run: &[u8]) -> bool {
     };
     let has = |wanted| run.iter().any(|byte| kind(*byte) == wanted);
     let changes = run.windows(2).filter(|pair| kind(pair[0]) != kind(pair[1])).count();
-    run.len() >= RUN_MIN && has(1) && has(2) && has(3) && changes * 5 >= run.len() * 2
+    // The temporary folder of macOS has a random name in lower case, and then `/T/`.
+    let capitals = run.iter().filter(|byte| byte.is_ascii_uppercase()).count();
+    run.len() >= RUN_MIN && capitals > 1 && has(2) && has(3) && changes * 5 >= run.len() * 2
 }
 
 /// Whether bytes begin as a private key does.
@@ -293,6 +295,7 @@ mod tests {
             "/var/lib/kubelet/pods/0f1f5fbc-5c1e-4d5e-8a54-2d0e2ac1c9a4/volumes/kubernetes.io~secret/tls/..2026_12_22/tls.key",
             "/var/lib/docker/containers/4c01db0b339c0a9c4c1f3c0b7a2f1f0f5f0a5e0f4c6b3d2e1a0f9e8d7c6b5a49/resolv.conf",
             "/private/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T/.tmpAbCdEf/key.pem",
+            "/var/folders/7k/q3x9d1ln5bz2m8wv04hfjt6r0000gn/T/.tmpAbCdEf/key.pem",
             "/Users/Administrator/Documents/LoadBalancerCertificates2026/Production/Frankfurt1/PrivateKey.pem",
             "C:\\Program Files\\Load Balancer\\certs\\ca.pem",
             "ip-10-0-12-7.eu-west-1.compute.internal:7946",
