@@ -455,34 +455,6 @@ async fn a_file_makes_a_node() {
 }
 
 #[tokio::test]
-async fn a_publisher_that_waits_for_room_writes_more_than_fits_at_once() {
-    let authority = authority();
-    let fleet = fleet(&authority, 2).await;
-    let of = StateType::shared("blobs");
-    let records = |count: usize| -> Vec<SyncableState> {
-        let value = Value::encode(&"x".repeat(8_000)).unwrap();
-        let record = |number: usize| {
-            let version = fleet[0].next_version();
-            SyncableState::new(of.clone(), number.to_string(), value.clone(), version, id("n0"))
-        };
-        (0..count).map(record).collect()
-    };
-    // 32 MB, where 16 MiB may wait: all at once is refused by and by.
-    let all = records(4_000);
-    let error = fleet[0].broadcast_many_flushed(all.clone(), Duration::ZERO).await.unwrap_err().to_string();
-    assert!(error.contains("4000 records") && error.contains("were taken"), "{error}");
-    let taken = fleet[0].broadcast_many_flushed(records(4_000), LIMIT).await.unwrap();
-    assert_eq!(taken, 4_000);
-    until("all of it has arrived", || fleet[1].states(&of).len() == 4_000).await;
-    let foreign = SyncableState::new(of.clone(), "x", Value::encode(&1).unwrap(), 1, id("n1"));
-    let refused = fleet[0].broadcast_many_flushed(vec![foreign], Duration::from_secs(1)).await;
-    assert!(matches!(refused, Err(Error::ForeignSource { .. })));
-    fleet[0].stop().await.unwrap();
-    let stopped = fleet[0].broadcast_many_flushed(all, Duration::from_secs(1)).await;
-    assert!(matches!(stopped, Err(Error::NotRunning)));
-}
-
-#[tokio::test]
 async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
     let (authority, hour) = (authority(), Duration::from_secs(3_600));
     let mut fleet = fleet(&authority, 2).await;
@@ -505,4 +477,37 @@ async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
     })
     .await;
     until("the key is removed", || fleet[0].get(&"routes".into(), "earlier").is_none()).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_publisher_that_waits_for_room_writes_more_than_fits_at_once() {
+        let authority = authority();
+        let fleet = fleet(&authority, 2).await;
+        let of = StateType::shared("blobs");
+        let records = |count: usize| -> Vec<SyncableState> {
+            let value = Value::encode(&"x".repeat(8_000)).unwrap();
+            let record = |number: usize| {
+                let version = fleet[0].next_version();
+                SyncableState::new(of.clone(), number.to_string(), value.clone(), version, id("n0"))
+            };
+            (0..count).map(record).collect()
+        };
+        // 32 MB, where 16 MiB may wait: all at once is refused by and by.
+        let all = records(4_000);
+        let error =
+            fleet[0].broadcast_many_flushed(all.clone(), Duration::ZERO).await.unwrap_err().to_string();
+        assert!(error.contains("4000 records") && error.contains("were taken"), "{error}");
+        let taken = fleet[0].broadcast_many_flushed(records(4_000), LIMIT).await.unwrap();
+        assert_eq!(taken, 4_000);
+        until("all of it has arrived", || fleet[1].states(&of).len() == 4_000).await;
+        let foreign = SyncableState::new(of.clone(), "x", Value::encode(&1).unwrap(), 1, id("n1"));
+        let refused = fleet[0].broadcast_many_flushed(vec![foreign], Duration::from_secs(1)).await;
+        assert!(matches!(refused, Err(Error::ForeignSource { .. })));
+        fleet[0].stop().await.unwrap();
+        let stopped = fleet[0].broadcast_many_flushed(all, Duration::from_secs(1)).await;
+        assert!(matches!(stopped, Err(Error::NotRunning)));
+    }
 }

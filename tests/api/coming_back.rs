@@ -27,49 +27,6 @@ fn kept(authority: &Authority, name: &str, dir: &Path, port: u16) -> Config {
 }
 
 #[tokio::test]
-async fn a_whole_cluster_that_goes_down_finds_itself_without_seeds_and_has_its_state() {
-    let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
-    let names = ["n0", "n1", "n2"];
-    let mut fleet: Vec<Cluster> = Vec::new();
-    for name in names {
-        let mut config = kept(&authority, name, dir.path(), 0);
-        config.seeds = fleet.iter().take(1).map(|seed| seed.local_node().address.to_string()).collect();
-        fleet.push(started(config).await);
-    }
-    until("all see all", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
-    for number in 0..2_000 {
-        fleet[0].broadcast(routes(), format!("k{number}"), &format!("v{number}")).unwrap();
-    }
-    until("all have them", || fleet.iter().all(|node| node.states(&routes()).len() == 2_000)).await;
-    fleet[1].broadcast(routes(), "k7", "again").unwrap();
-    fleet[2].remove(routes(), "k8").unwrap();
-    let is_there = |node: &Cluster| {
-        text(node, &routes(), "k7").as_deref() == Some("again")
-            && node.get(&routes(), "k8").is_none()
-            && node.states(&routes()).len() == 1_999
-    };
-    until("all have all", || fleet.iter().all(is_there)).await;
-    let (ports, epochs): (Vec<_>, Vec<_>) =
-        fleet.iter().map(Cluster::local_node).map(|info| (info.address.port(), info.epoch)).unzip();
-    for node in &fleet {
-        node.stop().await.unwrap();
-    }
-    drop(fleet);
-
-    let mut fleet = Vec::new();
-    for (name, port) in names.into_iter().zip(ports) {
-        let node = started(kept(&authority, name, dir.path(), port)).await;
-        assert!(is_there(&node), "{name} begins with {} records", node.states(&routes()).len());
-        fleet.push(node);
-    }
-    until("all see all again", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
-    assert!(fleet.iter().all(is_there));
-    assert!(fleet.iter().zip(epochs).all(|(node, before)| node.local_node().epoch > before));
-    fleet[0].broadcast(routes(), "k8", "new").unwrap();
-    until("it goes on", || fleet.iter().all(|node| text(node, &routes(), "k8").is_some())).await;
-}
-
-#[tokio::test]
 async fn a_damaged_state_file_is_set_aside_and_the_node_serves() {
     let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
     let file = dir.path().join("n0.state");
@@ -164,4 +121,51 @@ async fn a_write_before_rejoining_wins_over_the_previous_run() {
     assert_eq!(second.join(&[first.local_node().address.to_string()]).await.unwrap(), 1);
     until("the first has what was written last", || of.iter().all(|of| at_first(of) == ["new"])).await;
     assert!(of.iter().all(|of| text(&second, of, "k").as_deref() == Some("new")));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_whole_cluster_that_goes_down_finds_itself_without_seeds_and_has_its_state() {
+        let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
+        let names = ["n0", "n1", "n2"];
+        let mut fleet: Vec<Cluster> = Vec::new();
+        for name in names {
+            let mut config = kept(&authority, name, dir.path(), 0);
+            config.seeds = fleet.iter().take(1).map(|seed| seed.local_node().address.to_string()).collect();
+            fleet.push(started(config).await);
+        }
+        until("all see all", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+        for number in 0..2_000 {
+            fleet[0].broadcast(routes(), format!("k{number}"), &format!("v{number}")).unwrap();
+        }
+        until("all have them", || fleet.iter().all(|node| node.states(&routes()).len() == 2_000)).await;
+        fleet[1].broadcast(routes(), "k7", "again").unwrap();
+        fleet[2].remove(routes(), "k8").unwrap();
+        let is_there = |node: &Cluster| {
+            text(node, &routes(), "k7").as_deref() == Some("again")
+                && node.get(&routes(), "k8").is_none()
+                && node.states(&routes()).len() == 1_999
+        };
+        until("all have all", || fleet.iter().all(is_there)).await;
+        let (ports, epochs): (Vec<_>, Vec<_>) =
+            fleet.iter().map(Cluster::local_node).map(|info| (info.address.port(), info.epoch)).unzip();
+        for node in &fleet {
+            node.stop().await.unwrap();
+        }
+        drop(fleet);
+
+        let mut fleet = Vec::new();
+        for (name, port) in names.into_iter().zip(ports) {
+            let node = started(kept(&authority, name, dir.path(), port)).await;
+            assert!(is_there(&node), "{name} begins with {} records", node.states(&routes()).len());
+            fleet.push(node);
+        }
+        until("all see all again", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+        assert!(fleet.iter().all(is_there));
+        assert!(fleet.iter().zip(epochs).all(|(node, before)| node.local_node().epoch > before));
+        fleet[0].broadcast(routes(), "k8", "new").unwrap();
+        until("it goes on", || fleet.iter().all(|node| text(node, &routes(), "k8").is_some())).await;
+    }
 }

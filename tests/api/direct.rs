@@ -215,40 +215,6 @@ async fn a_full_handler_reports_busy_and_nothing_is_handled_twice() {
 }
 
 #[tokio::test]
-async fn many_requests_at_once_are_all_answered_and_state_goes_on() {
-    let fleet = fleet(&authority(), 2).await;
-    let (a, b, to) = (&fleet[0], &fleet[1], &id("n1"));
-    let most = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
-    let counted = Arc::clone(&most);
-    b.on_message("work", move |_, bytes| {
-        let counted = Arc::clone(&counted);
-        async move {
-            let running = counted.0.fetch_add(1, SeqCst) + 1;
-            counted.1.fetch_max(running, SeqCst);
-            tokio::task::yield_now().await;
-            counted.0.fetch_sub(1, SeqCst);
-            Ok(bytes)
-        }
-    })
-    .unwrap();
-    let asks = (0..1_000_u32).map(|n| async move {
-        let body = n.to_be_bytes().repeat(2_000);
-        assert!(a.request(to, "work", body.clone(), SOON).await.unwrap() == body, "{n}");
-    });
-    let writes = async {
-        for n in 0..20 {
-            a.broadcast("routes", "x", &n).unwrap();
-            until("state arrives", || {
-                b.get(&"routes".into(), "x").is_some_and(|r| r.value.decode::<i32>().unwrap() == n)
-            })
-            .await;
-        }
-    };
-    tokio::join!(join_all(asks), writes);
-    assert!((1..=64).contains(&most.1.load(SeqCst)));
-}
-
-#[tokio::test]
 async fn a_message_dials_a_connection_and_reports_its_loss() {
     let authority = authority();
     let mut config = node(&authority, "a", &[]);
@@ -295,4 +261,42 @@ async fn handlers_stay_through_a_restart() {
     fleet[1].start().await.unwrap();
     until("it is back", || fleet[0].is_alive(&id("n1"))).await;
     assert_eq!(fleet[0].request(&id("n1"), "x", "", SOON).await.unwrap(), "here");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn many_requests_at_once_are_all_answered_and_state_goes_on() {
+        let fleet = fleet(&authority(), 2).await;
+        let (a, b, to) = (&fleet[0], &fleet[1], &id("n1"));
+        let most = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
+        let counted = Arc::clone(&most);
+        b.on_message("work", move |_, bytes| {
+            let counted = Arc::clone(&counted);
+            async move {
+                let running = counted.0.fetch_add(1, SeqCst) + 1;
+                counted.1.fetch_max(running, SeqCst);
+                tokio::task::yield_now().await;
+                counted.0.fetch_sub(1, SeqCst);
+                Ok(bytes)
+            }
+        })
+        .unwrap();
+        let asks = (0..1_000_u32).map(|n| async move {
+            let body = n.to_be_bytes().repeat(2_000);
+            assert!(a.request(to, "work", body.clone(), SOON).await.unwrap() == body, "{n}");
+        });
+        let writes = async {
+            for n in 0..20 {
+                a.broadcast("routes", "x", &n).unwrap();
+                until("state arrives", || {
+                    b.get(&"routes".into(), "x").is_some_and(|r| r.value.decode::<i32>().unwrap() == n)
+                })
+                .await;
+            }
+        };
+        tokio::join!(join_all(asks), writes);
+        assert!((1..=64).contains(&most.1.load(SeqCst)));
+    }
 }

@@ -230,24 +230,6 @@ async fn a_callback_may_call_anything() {
     still_serves(&cluster, &authority, "good").await;
 }
 
-#[tokio::test]
-async fn ten_thousand_streams_that_nobody_reads_are_told_what_they_missed() {
-    let cluster = started(node(&authority(), "a", &[])).await;
-    let mut streams: Vec<_> = (0..10_000).map(|_| cluster.events()).collect();
-    for round in 0..1_100 {
-        cluster.broadcast("routes", "x", &round).unwrap();
-    }
-    for number in [0, 9_999] {
-        let stream = &mut streams[number];
-        for _ in 0..1_024 {
-            assert_eq!(stream.next().await.unwrap().kind, EventKind::StateChanged);
-        }
-        assert_eq!(stream.next().await.unwrap().data, EventData::Lagged { missed: 76 });
-    }
-    drop(cluster);
-    assert!(streams[1].by_ref().take(2_000).count().await < 2_000, "it ends with the last handle");
-}
-
 /// A provider that offers what it should not, and calls back.
 struct Meddler {
     cluster: Cluster,
@@ -498,4 +480,26 @@ async fn text_of_any_kind_is_a_key() {
         assert_eq!(text(&cluster, &"routes".into(), key).as_deref(), Some(key));
     }
     assert_eq!(cluster.get(&"nothing".into(), ""), None);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn ten_thousand_streams_that_nobody_reads_are_told_what_they_missed() {
+        let cluster = started(node(&authority(), "a", &[])).await;
+        let mut streams: Vec<_> = (0..10_000).map(|_| cluster.events()).collect();
+        for round in 0..1_100 {
+            cluster.broadcast("routes", "x", &round).unwrap();
+        }
+        for number in [0, 9_999] {
+            let stream = &mut streams[number];
+            for _ in 0..1_024 {
+                assert_eq!(stream.next().await.unwrap().kind, EventKind::StateChanged);
+            }
+            assert_eq!(stream.next().await.unwrap().data, EventData::Lagged { missed: 76 });
+        }
+        drop(cluster);
+        assert!(streams[1].by_ref().take(2_000).count().await < 2_000, "it ends with the last handle");
+    }
 }

@@ -439,11 +439,6 @@ fn impatient() {
     exit(0);
 }
 
-#[test]
-fn a_dropped_start_frees_its_port_at_once() {
-    succeeds("impatient");
-}
-
 /// Starts and stops one node again and again, with everything that has a thread.
 fn lives() {
     let cluster = Cluster::new(node(&authority(), "lb", &[])).unwrap();
@@ -470,12 +465,6 @@ fn lives() {
         until("no more is open than after two", || open() <= after_two).await;
     });
     exit(0);
-}
-
-#[test]
-#[cfg(target_os = "linux")]
-fn sixty_restarts_leak_no_thread_or_file() {
-    succeeds("lives");
 }
 
 /// One version of a program after another: takes the node over, writes until the next has it, and says how much.
@@ -544,4 +533,19 @@ async fn versions_of_a_program_replace_one_another_and_lose_no_write() {
     news.is_none();
     running.0.kill().unwrap();
     running.0.wait().unwrap();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_dropped_start_frees_its_port_at_once() {
+        succeeds("impatient");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn sixty_restarts_leak_no_thread_or_file() {
+        succeeds("lives");
+    }
 }

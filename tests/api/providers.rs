@@ -449,40 +449,6 @@ impl StateProvider for Vast {
 }
 
 #[tokio::test]
-async fn a_provider_of_many_keys_that_stays_the_same_is_asked_for_its_digest_alone() {
-    const KEYS: usize = 100_000;
-    let mut config = node(&authority(), "n0", &[]);
-    config.push_pull_interval = Duration::from_millis(200);
-    let cluster = started(config).await;
-    let versions = (0..KEYS).map(|_| cluster.next_version()).collect();
-    let provider = Arc::new(Vast {
-        me: id("n0"),
-        versions: Mutex::new(versions),
-        digests: AtomicUsize::default(),
-        syncs: AtomicUsize::default(),
-    });
-    cluster.register_provider(Arc::clone(&provider) as _).unwrap();
-    let held = || cluster.stats().gossip.counters.records_held;
-    until("all is shared", || held() == KEYS as u64).await;
-    let asked = |of: &AtomicUsize| of.load(SeqCst);
-    assert_eq!(asked(&provider.syncs), 1);
-    let before = asked(&provider.digests);
-    until("five rounds have passed", || asked(&provider.digests) >= before + 5).await;
-    assert_eq!(asked(&provider.syncs), 1, "nothing has changed");
-
-    let version = cluster.next_version();
-    provider.versions.lock().unwrap()[KEYS / 2] = version;
-    let key = Vast::key(KEYS / 2);
-    until("the change is shared", || {
-        cluster.get(&"routes".into(), &key).is_some_and(|held| held.version == version)
-    })
-    .await;
-    assert_eq!(asked(&provider.syncs), 2);
-    until("it is as before", || asked(&provider.digests) >= before + 10).await;
-    assert_eq!((asked(&provider.syncs), held()), (2, KEYS as u64));
-}
-
-#[tokio::test]
 async fn a_stop_waits_for_the_last_call_of_a_provider() {
     let authority = authority();
     let fleet = fleet(&authority, 2).await;
@@ -504,4 +470,42 @@ async fn a_stop_waits_for_the_last_call_of_a_provider() {
     };
     let (applied, ()) = tokio::join!(stopped, last);
     assert_eq!(applied, 1, "it is back");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_provider_of_many_keys_that_stays_the_same_is_asked_for_its_digest_alone() {
+        const KEYS: usize = 100_000;
+        let mut config = node(&authority(), "n0", &[]);
+        config.push_pull_interval = Duration::from_millis(200);
+        let cluster = started(config).await;
+        let versions = (0..KEYS).map(|_| cluster.next_version()).collect();
+        let provider = Arc::new(Vast {
+            me: id("n0"),
+            versions: Mutex::new(versions),
+            digests: AtomicUsize::default(),
+            syncs: AtomicUsize::default(),
+        });
+        cluster.register_provider(Arc::clone(&provider) as _).unwrap();
+        let held = || cluster.stats().gossip.counters.records_held;
+        until("all is shared", || held() == KEYS as u64).await;
+        let asked = |of: &AtomicUsize| of.load(SeqCst);
+        assert_eq!(asked(&provider.syncs), 1);
+        let before = asked(&provider.digests);
+        until("five rounds have passed", || asked(&provider.digests) >= before + 5).await;
+        assert_eq!(asked(&provider.syncs), 1, "nothing has changed");
+
+        let version = cluster.next_version();
+        provider.versions.lock().unwrap()[KEYS / 2] = version;
+        let key = Vast::key(KEYS / 2);
+        until("the change is shared", || {
+            cluster.get(&"routes".into(), &key).is_some_and(|held| held.version == version)
+        })
+        .await;
+        assert_eq!(asked(&provider.syncs), 2);
+        until("it is as before", || asked(&provider.digests) >= before + 10).await;
+        assert_eq!((asked(&provider.syncs), held()), (2, KEYS as u64));
+    }
 }

@@ -57,48 +57,6 @@ fn undisturbed(logs: &[Log], names: &[&str]) -> bool {
 }
 
 #[tokio::test]
-async fn a_node_revoked_at_one_is_out_everywhere_and_stays_out() {
-    let ours = authority();
-    let mut fleet = fleet_of(&ours, 3, calm).await;
-    let lost = ours.issue(&id("lost")).unwrap();
-    fleet.push(started(calm(config(lost.clone(), &[&fleet[0]]))).await);
-    all_connected(&fleet).await;
-    let (lost_node, rest) = fleet.split_last().unwrap();
-    let logs: Vec<_> = rest.iter().map(Log::of).collect();
-    let without_list = ours.issue(&id("late")).unwrap();
-    ours.revoke(&lost).unwrap();
-    give_list(&rest[1], &ours);
-    until("nobody is connected to it", || {
-        rest.iter().all(|node| !connected(node, "lost"))
-            && rest.iter().all(|node| !connected(lost_node, node.node_id().as_str()))
-    })
-    .await;
-    for node in rest {
-        let refused = |node: &Cluster| {
-            let refused = node.stats().net.refused;
-            refused.get("certificate_revoked").copied().unwrap_or(0)
-        };
-        let before = refused(node);
-        let address = node.local_node().address.to_string();
-        assert_eq!(lost_node.join(&[address]).await.unwrap(), 0, "refused when it dials");
-        until("it is counted", || refused(node) > before).await;
-        let before = refused(node);
-        assert_eq!(node.join(&[lost_node.local_node().address.to_string()]).await.unwrap(), 0);
-        assert!(refused(node) > before, "refused when it is dialled");
-    }
-    let taken = |node: &Cluster| node.stats().gossip.counters.lists_taken;
-    until("the others were brought it once", || (taken(&rest[0]), taken(&rest[2])) == (1, 1)).await;
-    until("it is taken for dead", || rest.iter().all(|node| !node.is_alive(&id("lost")))).await;
-    assert!(undisturbed(&logs, &["n0", "n1", "n2"]), "the others are undisturbed");
-    assert!(rest.iter().all(|node| rest.iter().all(|peer| node.is_alive(&peer.node_id()))));
-    // A later joiner receives the list too.
-    let late = started(calm(config(without_list, &[&rest[0]]))).await;
-    until("it has the list", || taken(&late) == 1).await;
-    assert_eq!(late.join(&[lost_node.local_node().address.to_string()]).await.unwrap(), 0);
-    still_serves(&rest[0], &ours, "good").await;
-}
-
-#[tokio::test]
 async fn an_older_list_is_refused_and_one_of_peers_stays_in_force_under_a_new_certificate() {
     let ours = authority();
     let fleet = fleet(&ours, 2).await;
@@ -250,4 +208,50 @@ async fn a_node_whose_key_never_leaves_its_device_is_a_node_like_any_other() {
     until("what stands goes on", || text(&peer, &"routes".into(), "x").is_some()).await;
     assert!(undisturbed(&[log], &["hsm"]));
     assert!(!format!("{:?}", cluster.config()).contains("Token"));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_revoked_at_one_is_out_everywhere_and_stays_out() {
+        let ours = authority();
+        let mut fleet = fleet_of(&ours, 3, calm).await;
+        let lost = ours.issue(&id("lost")).unwrap();
+        fleet.push(started(calm(config(lost.clone(), &[&fleet[0]]))).await);
+        all_connected(&fleet).await;
+        let (lost_node, rest) = fleet.split_last().unwrap();
+        let logs: Vec<_> = rest.iter().map(Log::of).collect();
+        let without_list = ours.issue(&id("late")).unwrap();
+        ours.revoke(&lost).unwrap();
+        give_list(&rest[1], &ours);
+        until("nobody is connected to it", || {
+            rest.iter().all(|node| !connected(node, "lost"))
+                && rest.iter().all(|node| !connected(lost_node, node.node_id().as_str()))
+        })
+        .await;
+        for node in rest {
+            let refused = |node: &Cluster| {
+                let refused = node.stats().net.refused;
+                refused.get("certificate_revoked").copied().unwrap_or(0)
+            };
+            let before = refused(node);
+            let address = node.local_node().address.to_string();
+            assert_eq!(lost_node.join(&[address]).await.unwrap(), 0, "refused when it dials");
+            until("it is counted", || refused(node) > before).await;
+            let before = refused(node);
+            assert_eq!(node.join(&[lost_node.local_node().address.to_string()]).await.unwrap(), 0);
+            assert!(refused(node) > before, "refused when it is dialled");
+        }
+        let taken = |node: &Cluster| node.stats().gossip.counters.lists_taken;
+        until("the others were brought it once", || (taken(&rest[0]), taken(&rest[2])) == (1, 1)).await;
+        until("it is taken for dead", || rest.iter().all(|node| !node.is_alive(&id("lost")))).await;
+        assert!(undisturbed(&logs, &["n0", "n1", "n2"]), "the others are undisturbed");
+        assert!(rest.iter().all(|node| rest.iter().all(|peer| node.is_alive(&peer.node_id()))));
+        // A later joiner receives the list too.
+        let late = started(calm(config(without_list, &[&rest[0]]))).await;
+        until("it has the list", || taken(&late) == 1).await;
+        assert_eq!(late.join(&[lost_node.local_node().address.to_string()]).await.unwrap(), 0);
+        still_serves(&rest[0], &ours, "good").await;
+    }
 }

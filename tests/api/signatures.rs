@@ -24,41 +24,6 @@ fn is_clean(node: &Cluster) -> bool {
 }
 
 #[tokio::test]
-async fn after_a_renewal_records_are_signed_again_and_a_joiner_takes_them_from_others() {
-    let ours = authority();
-    let fleet = fleet_of(&ours, 3, signing).await;
-    let logs: Vec<_> = fleet.iter().map(Log::of).collect();
-    for number in 0..700 {
-        fleet[0].broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
-    }
-    fleet[0].remove(routes(), "k3").unwrap();
-    let lease = Options { ttl: Some(Duration::from_secs(600)), urgent: false };
-    fleet[0].broadcast_with(routes(), "lease", &"held", lease).unwrap();
-    let has_all = |node: &Cluster| {
-        node.states(&routes()).len() == 700 && text(node, &routes(), "lease").as_deref() == Some("held")
-    };
-    until("all have all", || fleet.iter().all(has_all)).await;
-    let version = fleet[2].get(&routes(), "k5").unwrap().version;
-    let signed = fleet[0].stats().gossip.counters.records_signed;
-    fleet[0].reload_identity(ours.renew(&id("n0")).unwrap()).unwrap();
-    // The live records and one tombstone.
-    until("each is signed anew", || fleet[0].stats().gossip.counters.records_signed >= signed + 701).await;
-    fleet[0].broadcast(routes(), "after", &"it").unwrap();
-    until("new ones are taken", || {
-        fleet.iter().all(|node| text(node, &routes(), "after").as_deref() == Some("it"))
-    })
-    .await;
-    assert_eq!(fleet[2].get(&routes(), "k5").unwrap().version, version);
-    // The writer is gone, so other nodes relay its signed records.
-    fleet[0].stop().await.unwrap();
-    let late = started(signing(node(&ours, "late", &[&fleet[1]]))).await;
-    until("the joiner has all", || late.states(&routes()).len() == 701).await;
-    assert!(text(&late, &routes(), "k3").is_none());
-    assert!(fleet.iter().chain([&late]).all(is_clean));
-    assert!(logs.iter().all(|log| log.kinds().iter().all(|kind| *kind != EventKind::RecordForged)));
-}
-
-#[tokio::test]
 async fn what_a_revoked_node_wrote_is_the_same_for_later_joiners() {
     let ours = authority();
     let mut fleet = fleet_of(&ours, 2, signing).await;
@@ -150,4 +115,44 @@ async fn what_a_node_wrote_before_its_restart_survives_a_root_rotation() {
     let late = started(signing(node(&ours, "late", &[&other]))).await;
     until("the joiner has all", || late.states(&routes()).len() == 100).await;
     assert!(is_clean(&late) && is_clean(&other));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn after_a_renewal_records_are_signed_again_and_a_joiner_takes_them_from_others() {
+        let ours = authority();
+        let fleet = fleet_of(&ours, 3, signing).await;
+        let logs: Vec<_> = fleet.iter().map(Log::of).collect();
+        for number in 0..700 {
+            fleet[0].broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
+        }
+        fleet[0].remove(routes(), "k3").unwrap();
+        let lease = Options { ttl: Some(Duration::from_secs(600)), urgent: false };
+        fleet[0].broadcast_with(routes(), "lease", &"held", lease).unwrap();
+        let has_all = |node: &Cluster| {
+            node.states(&routes()).len() == 700 && text(node, &routes(), "lease").as_deref() == Some("held")
+        };
+        until("all have all", || fleet.iter().all(has_all)).await;
+        let version = fleet[2].get(&routes(), "k5").unwrap().version;
+        let signed = fleet[0].stats().gossip.counters.records_signed;
+        fleet[0].reload_identity(ours.renew(&id("n0")).unwrap()).unwrap();
+        // The live records and one tombstone.
+        until("each is signed anew", || fleet[0].stats().gossip.counters.records_signed >= signed + 701)
+            .await;
+        fleet[0].broadcast(routes(), "after", &"it").unwrap();
+        until("new ones are taken", || {
+            fleet.iter().all(|node| text(node, &routes(), "after").as_deref() == Some("it"))
+        })
+        .await;
+        assert_eq!(fleet[2].get(&routes(), "k5").unwrap().version, version);
+        // The writer is gone, so other nodes relay its signed records.
+        fleet[0].stop().await.unwrap();
+        let late = started(signing(node(&ours, "late", &[&fleet[1]]))).await;
+        until("the joiner has all", || late.states(&routes()).len() == 701).await;
+        assert!(text(&late, &routes(), "k3").is_none());
+        assert!(fleet.iter().chain([&late]).all(is_clean));
+        assert!(logs.iter().all(|log| log.kinds().iter().all(|kind| *kind != EventKind::RecordForged)));
+    }
 }

@@ -26,96 +26,6 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn every_command_reports_its_result_and_exit_code() {
-    let desk = Desk::new();
-    let [one, two, mut three] = desk.three().await;
-    // Latency is measured only after the initial sync.
-    until("it is in sync", || desk.json(&one, &["info"])["info"]["synced"] == true).await;
-
-    let output = desk.ok(&one, &["members"]);
-    let rows: Vec<_> = output.lines().collect();
-    assert_eq!((rows[0], rows.len()), ("3 alive", 5), "{output}");
-    assert!(
-        rows[1].starts_with("NODE") && rows[2].starts_with("lb-1") && rows[2].contains("self"),
-        "{output}"
-    );
-    let output = desk.json(&one, &["info"])["info"].clone();
-    let known =
-        ["node_id", "cluster", "status", "address", "zone", "alive"].map(|field| output[field].clone());
-    let wanted = [json!("lb-1"), json!("edge"), json!("running"), json!(one.address), json!("fra"), json!(3)];
-    assert_eq!(known, wanted);
-    assert!(desk.ok(&one, &["info"]).starts_with("lb-1: running\n"));
-
-    assert_eq!(desk.ok(&one, &["set", "orders", "backend-3", "draining"]), "orders/backend-3 = draining\n");
-    until("it spreads", || desk.run(&two, &["get", "orders", "backend-3"], "").out == "draining\n").await;
-    desk.ok(&one, &["set", "weights", "pool", r#"{"a": [1, -2.5, null]}"#, "--json"]);
-    let output = desk.json(&one, &["get", "weights", "pool"]);
-    assert_eq!(output["records"][0]["value"], json!({ "a": [1, -2.5, null] }));
-    assert_eq!(output["records"][0]["source_node"], "lb-1");
-    assert_eq!(desk.run(&one, &["set", "notes", "long", "-"], "two\nlines\n").code, Some(0));
-    assert_eq!(desk.json(&one, &["get", "notes", "long"])["records"][0]["value"], "two\nlines");
-    assert!(desk.fails(&one, &["set", "weights", "pool", "up", "--json"], 3).contains("not valid JSON"));
-    desk.ok(&one, &["set", "health", "web-1", r#"{"status": "healthy"}"#, "--json"]);
-    desk.ok(&two, &["set", "health", "web-1", r#"{"status": "unhealthy"}"#, "--json", "--urgent"]);
-    until("each node has its own word", || {
-        desk.json(&one, &["get", "health", "web-1"])["records"].as_array().unwrap().len() == 2
-    })
-    .await;
-    let output = desk.ok(&one, &["set", "leases", "job", "lb-1", "--wait", "30"]);
-    assert!(output.ends_with("known to 3 nodes\n"), "{output}");
-    desk.ok(&one, &["set", "leases", "short", "x", "--ttl", "0.1"]);
-    until("it ends", || desk.run(&one, &["get", "leases", "short"], "").code == Some(1)).await;
-    let output = desk.ok(&one, &["keys"]);
-    assert!(output.starts_with("5 types of state\n") && output.contains("each node"), "{output}");
-    assert_eq!(desk.ok(&one, &["keys", "orders"]), "1 key of orders\nbackend-3\n");
-    assert_eq!(desk.ok(&one, &["keys", "orders", "--prefix", "x"]), "0 keys of orders\n");
-    assert!(desk.ok(&one, &["get", "health", "--limit", "1"]).starts_with("1 record of health, and more"));
-    assert_eq!(desk.ok(&one, &["remove", "orders", "backend-3"]), "removed orders/backend-3\n");
-    assert!(desk.fails(&one, &["remove", "orders", "backend-3"], 1).contains("no such record"));
-    assert!(desk.fails(&one, &["get", "orders", "backend-3"], 1).contains("no such record"));
-    assert!(desk.fails(&one, &["set", "", "k", "v"], 3).contains("state type"));
-    assert!(desk.fails(&one, &["set", "drain", "web-1", "yes"], 3).contains("give one with --json"));
-
-    assert_eq!(desk.json(&one, &["stats"])["stats"]["membership"]["alive_count"], 3);
-    assert!(desk.ok(&one, &["stats"]).contains("membership.alive_count"));
-    assert!(desk.ok(&one, &["explain", "lb-2"]).starts_with("lb-2 at "));
-    assert!(desk.fails(&one, &["explain", "lb-9"], 1).contains("no node of that name"));
-    assert!(desk.fails(&one, &["forget", "lb-2"], 3).contains("only dead and left nodes"));
-    assert!(desk.fails(&one, &["forget", "lb-9"], 1).contains("no node of that name"));
-    assert_eq!(desk.ok(&one, &["join", &two.address]), "1 of 1 answered\n");
-    assert!(desk.fails(&one, &["join", "nowhere"], 3).contains("nowhere"));
-    let output = desk.ok(&one, &["top"]);
-    assert!(
-        output.contains("lb-1 of cluster edge: 3 alive") && output.contains("zone fra: 3 alive"),
-        "{output}"
-    );
-    assert!(!output.contains('\x1b'), "no colours and no cursor where there is no terminal: {output:?}");
-    for part in ["health: 2 records", "web-1  lb-2", "Replication latency:\n", "  lb-2 "] {
-        assert!(output.contains(part), "{part}: {output}");
-    }
-    let output = desk.json(&one, &["top"]);
-    assert_eq!(output["members"].as_array().unwrap().len(), 3);
-    assert!(output["summary"]["text"].is_string() && output["backends"].is_array(), "{output}");
-    let health = output["state"].as_array().unwrap().iter().find(|of| of["state_type"] == "health").unwrap();
-    assert_eq!(health["items"][1]["source_node"], "lb-2");
-    assert_eq!(output["latencies"][0]["node_id"], "lb-2");
-    assert!(output["latencies"][0]["p99"].is_number(), "{output}");
-
-    let leave = || desk.command(&["leave", "--socket", "lb-3.sock"]).stdout(Stdio::piped()).spawn().unwrap();
-    for leaver in [leave(), leave()] {
-        let output = outcome(&leaver.wait_with_output().unwrap());
-        assert!(output.code == Some(0) && output.out.contains("has left"), "{}", output.out);
-    }
-    assert_eq!(three.ended().await, Some(0));
-    until("the others know", || desk.status(&one, &["lb-3"]) == ["left"]).await;
-    until("a node that left is not missed", || desk.ok(&one, &["top"]).contains("All 2 nodes alive")).await;
-    desk.ok(&one, &["forget", "lb-3"]);
-    assert_eq!(desk.status(&one, &["lb-3"]), ["unknown"]);
-    let output = desk.fails(&three, &["members"], 4);
-    assert!(output.contains("no agent answers") && output.contains("there is no socket"), "{output}");
-}
-
-#[tokio::test]
 async fn a_signal_has_the_node_leave_and_clears_up() {
     let desk = Desk::new();
     let manager = UnixDatagram::bind(desk.path("notify")).unwrap();
@@ -412,35 +322,6 @@ async fn a_program_opens_its_socket_to_readers() {
 }
 
 #[tokio::test]
-async fn a_slow_watcher_gets_lagged_and_then_all_records() {
-    let desk = Desk::new();
-    let agent = desk.start("lb-1", &[]).await;
-    let mut watcher = agent.connect();
-    watcher.say(b"{\"command\":\"watch\",\"state_type\":\"notes\"}\n");
-    let mut writer = agent.connect();
-    let long = "x".repeat(2_000);
-    for number in 0..5_000 {
-        let key = format!("k{}", number % 100);
-        let set = json!({ "command": "set", "state_type": "notes", "key": key, "value": format!("{number} {long}") });
-        assert_eq!(writer.ask(&set)["ok"], true);
-    }
-    let mut held = std::collections::BTreeMap::new();
-    let mut missed = 0;
-    while held.len() < 100 || held.values().any(|number| *number < 4_900) {
-        let item = watcher.line()["item"].take();
-        if item["kind"] == "lagged" {
-            missed += item["missed"].as_u64().unwrap();
-            held.clear();
-        } else {
-            let record = &item["record"];
-            let number: u64 = record["value"].as_str().unwrap().split(' ').next().unwrap().parse().unwrap();
-            held.insert(record["key"].to_string(), number);
-        }
-    }
-    assert!(missed > 0, "nothing was left out: the watcher was not slow");
-}
-
-#[tokio::test]
 async fn watch_prints_events_as_they_happen() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
@@ -570,5 +451,138 @@ fn help_and_completions_need_no_agent() {
         let output = outcome(&desk.command(&["info", "--socket", place]).output().unwrap());
         assert_eq!(output.code, Some(4));
         assert!(output.err.contains(&format!("{place}: it is not a socket")), "{}", output.err);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_command_reports_its_result_and_exit_code() {
+        let desk = Desk::new();
+        let [one, two, mut three] = desk.three().await;
+        // Latency is measured only after the initial sync.
+        until("it is in sync", || desk.json(&one, &["info"])["info"]["synced"] == true).await;
+
+        let output = desk.ok(&one, &["members"]);
+        let rows: Vec<_> = output.lines().collect();
+        assert_eq!((rows[0], rows.len()), ("3 alive", 5), "{output}");
+        assert!(
+            rows[1].starts_with("NODE") && rows[2].starts_with("lb-1") && rows[2].contains("self"),
+            "{output}"
+        );
+        let output = desk.json(&one, &["info"])["info"].clone();
+        let known =
+            ["node_id", "cluster", "status", "address", "zone", "alive"].map(|field| output[field].clone());
+        let wanted =
+            [json!("lb-1"), json!("edge"), json!("running"), json!(one.address), json!("fra"), json!(3)];
+        assert_eq!(known, wanted);
+        assert!(desk.ok(&one, &["info"]).starts_with("lb-1: running\n"));
+
+        assert_eq!(
+            desk.ok(&one, &["set", "orders", "backend-3", "draining"]),
+            "orders/backend-3 = draining\n"
+        );
+        until("it spreads", || desk.run(&two, &["get", "orders", "backend-3"], "").out == "draining\n").await;
+        desk.ok(&one, &["set", "weights", "pool", r#"{"a": [1, -2.5, null]}"#, "--json"]);
+        let output = desk.json(&one, &["get", "weights", "pool"]);
+        assert_eq!(output["records"][0]["value"], json!({ "a": [1, -2.5, null] }));
+        assert_eq!(output["records"][0]["source_node"], "lb-1");
+        assert_eq!(desk.run(&one, &["set", "notes", "long", "-"], "two\nlines\n").code, Some(0));
+        assert_eq!(desk.json(&one, &["get", "notes", "long"])["records"][0]["value"], "two\nlines");
+        assert!(desk.fails(&one, &["set", "weights", "pool", "up", "--json"], 3).contains("not valid JSON"));
+        desk.ok(&one, &["set", "health", "web-1", r#"{"status": "healthy"}"#, "--json"]);
+        desk.ok(&two, &["set", "health", "web-1", r#"{"status": "unhealthy"}"#, "--json", "--urgent"]);
+        until("each node has its own word", || {
+            desk.json(&one, &["get", "health", "web-1"])["records"].as_array().unwrap().len() == 2
+        })
+        .await;
+        let output = desk.ok(&one, &["set", "leases", "job", "lb-1", "--wait", "30"]);
+        assert!(output.ends_with("known to 3 nodes\n"), "{output}");
+        desk.ok(&one, &["set", "leases", "short", "x", "--ttl", "0.1"]);
+        until("it ends", || desk.run(&one, &["get", "leases", "short"], "").code == Some(1)).await;
+        let output = desk.ok(&one, &["keys"]);
+        assert!(output.starts_with("5 types of state\n") && output.contains("each node"), "{output}");
+        assert_eq!(desk.ok(&one, &["keys", "orders"]), "1 key of orders\nbackend-3\n");
+        assert_eq!(desk.ok(&one, &["keys", "orders", "--prefix", "x"]), "0 keys of orders\n");
+        assert!(
+            desk.ok(&one, &["get", "health", "--limit", "1"]).starts_with("1 record of health, and more")
+        );
+        assert_eq!(desk.ok(&one, &["remove", "orders", "backend-3"]), "removed orders/backend-3\n");
+        assert!(desk.fails(&one, &["remove", "orders", "backend-3"], 1).contains("no such record"));
+        assert!(desk.fails(&one, &["get", "orders", "backend-3"], 1).contains("no such record"));
+        assert!(desk.fails(&one, &["set", "", "k", "v"], 3).contains("state type"));
+        assert!(desk.fails(&one, &["set", "drain", "web-1", "yes"], 3).contains("give one with --json"));
+
+        assert_eq!(desk.json(&one, &["stats"])["stats"]["membership"]["alive_count"], 3);
+        assert!(desk.ok(&one, &["stats"]).contains("membership.alive_count"));
+        assert!(desk.ok(&one, &["explain", "lb-2"]).starts_with("lb-2 at "));
+        assert!(desk.fails(&one, &["explain", "lb-9"], 1).contains("no node of that name"));
+        assert!(desk.fails(&one, &["forget", "lb-2"], 3).contains("only dead and left nodes"));
+        assert!(desk.fails(&one, &["forget", "lb-9"], 1).contains("no node of that name"));
+        assert_eq!(desk.ok(&one, &["join", &two.address]), "1 of 1 answered\n");
+        assert!(desk.fails(&one, &["join", "nowhere"], 3).contains("nowhere"));
+        let output = desk.ok(&one, &["top"]);
+        assert!(
+            output.contains("lb-1 of cluster edge: 3 alive") && output.contains("zone fra: 3 alive"),
+            "{output}"
+        );
+        assert!(!output.contains('\x1b'), "no colours and no cursor where there is no terminal: {output:?}");
+        for part in ["health: 2 records", "web-1  lb-2", "Replication latency:\n", "  lb-2 "] {
+            assert!(output.contains(part), "{part}: {output}");
+        }
+        let output = desk.json(&one, &["top"]);
+        assert_eq!(output["members"].as_array().unwrap().len(), 3);
+        assert!(output["summary"]["text"].is_string() && output["backends"].is_array(), "{output}");
+        let health =
+            output["state"].as_array().unwrap().iter().find(|of| of["state_type"] == "health").unwrap();
+        assert_eq!(health["items"][1]["source_node"], "lb-2");
+        assert_eq!(output["latencies"][0]["node_id"], "lb-2");
+        assert!(output["latencies"][0]["p99"].is_number(), "{output}");
+
+        let leave =
+            || desk.command(&["leave", "--socket", "lb-3.sock"]).stdout(Stdio::piped()).spawn().unwrap();
+        for leaver in [leave(), leave()] {
+            let output = outcome(&leaver.wait_with_output().unwrap());
+            assert!(output.code == Some(0) && output.out.contains("has left"), "{}", output.out);
+        }
+        assert_eq!(three.ended().await, Some(0));
+        until("the others know", || desk.status(&one, &["lb-3"]) == ["left"]).await;
+        until("a node that left is not missed", || desk.ok(&one, &["top"]).contains("All 2 nodes alive"))
+            .await;
+        desk.ok(&one, &["forget", "lb-3"]);
+        assert_eq!(desk.status(&one, &["lb-3"]), ["unknown"]);
+        let output = desk.fails(&three, &["members"], 4);
+        assert!(output.contains("no agent answers") && output.contains("there is no socket"), "{output}");
+    }
+
+    #[tokio::test]
+    async fn a_slow_watcher_gets_lagged_and_then_all_records() {
+        let desk = Desk::new();
+        let agent = desk.start("lb-1", &[]).await;
+        let mut watcher = agent.connect();
+        watcher.say(b"{\"command\":\"watch\",\"state_type\":\"notes\"}\n");
+        let mut writer = agent.connect();
+        let long = "x".repeat(2_000);
+        for number in 0..5_000 {
+            let key = format!("k{}", number % 100);
+            let set = json!({ "command": "set", "state_type": "notes", "key": key, "value": format!("{number} {long}") });
+            assert_eq!(writer.ask(&set)["ok"], true);
+        }
+        let mut held = std::collections::BTreeMap::new();
+        let mut missed = 0;
+        while held.len() < 100 || held.values().any(|number| *number < 4_900) {
+            let item = watcher.line()["item"].take();
+            if item["kind"] == "lagged" {
+                missed += item["missed"].as_u64().unwrap();
+                held.clear();
+            } else {
+                let record = &item["record"];
+                let number: u64 =
+                    record["value"].as_str().unwrap().split(' ').next().unwrap().parse().unwrap();
+                held.insert(record["key"].to_string(), number);
+            }
+        }
+        assert!(missed > 0, "nothing was left out: the watcher was not slow");
     }
 }

@@ -147,36 +147,6 @@ async fn an_operators_orders_outlast_a_changed_file() {
 }
 
 #[tokio::test]
-async fn the_floor_of_any_balancer_is_judged_on_the_end_state() {
-    let desk = Desk::new();
-    let balancer = balancer(&desk, "").await;
-    let laptop = desk.start("ops", &[&balancer]).await;
-    let apply = |flags: &str, text: String, code| {
-        run(&desk, &laptop, &format!("apply - --prune{flags}"), &text, code)
-    };
-    let web = |numbers| file(numbers, "pools = ['web', 'api']");
-    let uses = |count: usize, last: &str| {
-        desk.ok(&balancer, &["backends"]).contains(&format!(": {count} ready\n"))
-            && row(&balancer, last)["state"] == "ready"
-    };
-    apply("", web(1..=4), 0);
-    until("the balancer has the list", || uses(4, "web-4")).await;
-    for shrunk in [
-        web(1..=2),
-        web(1..=2) + &file(3..=4, "pool = 'web'"),
-        web(1..=2) + &file(3..=4, "pool = 'api'\nweight = 0"),
-    ] {
-        let said = apply("", shrunk + RULE, 1);
-        assert!(said.contains("pool api would have 2 of 4"), "{said}");
-    }
-    assert_eq!(desk.json(&laptop, &["export"])["message"], "4 backends, 0 limit rules");
-    apply("", web(5..=8), 0);
-    until("all are replaced, and no removal is held", || uses(4, "web-8")).await;
-    apply(" --below-floor", web(5..=5), 0);
-    until("the floor gives way", || uses(1, "web-5")).await;
-}
-
-#[tokio::test]
 async fn every_order_obeys_the_floor_of_a_balancer_at_a_node_without_one() {
     let desk = Desk::new();
     let balancer = balancer(&desk, "").await;
@@ -236,30 +206,64 @@ async fn an_unsynced_agent_neither_applies_nor_exports() {
     assert!(export.line()["error"].as_str().unwrap().contains("not in sync"));
 }
 
-#[tokio::test]
-async fn another_nodes_floor_counts_for_more_names_than_fit_a_value() {
-    let desk = Desk::new();
-    let balancer = balancer(&desk, "").await;
-    let laptop = desk.start("ops", &[&balancer]).await;
-    run(&desk, &laptop, "apply -", &file(0..600, "pool = 'web'").replace("web-", &"w".repeat(470)), 0);
-    let has_all = || desk.json(&balancer, &["export"])["message"] == "600 backends, 0 limit rules";
-    until("the balancer has the list", has_all).await;
-    assert!(run(&desk, &laptop, "apply - --prune --allow-empty", "", 1).contains("its floor is 450"));
-}
+mod slow {
+    use super::*;
 
-#[tokio::test]
-async fn the_list_does_not_grow_beyond_its_limits() {
-    let desk = Desk::new();
-    let agent = alone(&desk, "").await;
-    // 125 backends have 2,000 pools, whose names do not fit one request.
-    let pools: Vec<_> = (0..16).map(|n| format!("@-{n:z>600}")).collect();
-    run(&desk, &agent, "apply -", &file(0..125, &format!("pools = {pools:?}")), 0);
-    assert_eq!(run(&desk, &agent, "export", "", 0).matches("[[backend]]").count(), 125);
-    for line in ["backends add more --pool more", r#"set backend more {"pool":"more"} --json"#] {
-        assert!(run(&desk, &agent, line, "", 3).contains("2001 pools"));
+    #[tokio::test]
+    async fn another_nodes_floor_counts_for_more_names_than_fit_a_value() {
+        let desk = Desk::new();
+        let balancer = balancer(&desk, "").await;
+        let laptop = desk.start("ops", &[&balancer]).await;
+        run(&desk, &laptop, "apply -", &file(0..600, "pool = 'web'").replace("web-", &"w".repeat(470)), 0);
+        let has_all = || desk.json(&balancer, &["export"])["message"] == "600 backends, 0 limit rules";
+        until("the balancer has the list", has_all).await;
+        assert!(run(&desk, &laptop, "apply - --prune --allow-empty", "", 1).contains("its floor is 450"));
     }
-    for line in ["backends remove web-1", "backends add more --pool more"] {
-        run(&desk, &agent, line, "", 0);
+
+    #[tokio::test]
+    async fn the_list_does_not_grow_beyond_its_limits() {
+        let desk = Desk::new();
+        let agent = alone(&desk, "").await;
+        // 125 backends have 2,000 pools, whose names do not fit one request.
+        let pools: Vec<_> = (0..16).map(|n| format!("@-{n:z>600}")).collect();
+        run(&desk, &agent, "apply -", &file(0..125, &format!("pools = {pools:?}")), 0);
+        assert_eq!(run(&desk, &agent, "export", "", 0).matches("[[backend]]").count(), 125);
+        for line in ["backends add more --pool more", r#"set backend more {"pool":"more"} --json"#] {
+            assert!(run(&desk, &agent, line, "", 3).contains("2001 pools"));
+        }
+        for line in ["backends remove web-1", "backends add more --pool more"] {
+            run(&desk, &agent, line, "", 0);
+        }
+        assert!(run(&desk, &agent, "apply -", &file(125..=20_000, ""), 3).contains("20001 backends"));
     }
-    assert!(run(&desk, &agent, "apply -", &file(125..=20_000, ""), 3).contains("20001 backends"));
+
+    #[tokio::test]
+    async fn the_floor_of_any_balancer_is_judged_on_the_end_state() {
+        let desk = Desk::new();
+        let balancer = balancer(&desk, "").await;
+        let laptop = desk.start("ops", &[&balancer]).await;
+        let apply = |flags: &str, text: String, code| {
+            run(&desk, &laptop, &format!("apply - --prune{flags}"), &text, code)
+        };
+        let web = |numbers| file(numbers, "pools = ['web', 'api']");
+        let uses = |count: usize, last: &str| {
+            desk.ok(&balancer, &["backends"]).contains(&format!(": {count} ready\n"))
+                && row(&balancer, last)["state"] == "ready"
+        };
+        apply("", web(1..=4), 0);
+        until("the balancer has the list", || uses(4, "web-4")).await;
+        for shrunk in [
+            web(1..=2),
+            web(1..=2) + &file(3..=4, "pool = 'web'"),
+            web(1..=2) + &file(3..=4, "pool = 'api'\nweight = 0"),
+        ] {
+            let said = apply("", shrunk + RULE, 1);
+            assert!(said.contains("pool api would have 2 of 4"), "{said}");
+        }
+        assert_eq!(desk.json(&laptop, &["export"])["message"], "4 backends, 0 limit rules");
+        apply("", web(5..=8), 0);
+        until("all are replaced, and no removal is held", || uses(4, "web-8")).await;
+        apply(" --below-floor", web(5..=5), 0);
+        until("the floor gives way", || uses(1, "web-5")).await;
+    }
 }

@@ -109,28 +109,6 @@ async fn records_signed_under_a_root_that_has_gone_name_nobody_a_forger() {
     assert!(!log.kinds().contains(&EventKind::RecordForged));
 }
 
-#[tokio::test]
-async fn a_renewed_certificate_is_seen_by_all_at_once() {
-    let desk = Desk::new();
-    let agents = desk.three().await;
-    let end_of = |agent, node: &str| {
-        let told = desk.json(agent, &["members"]);
-        let members = told["members"].as_array().unwrap().clone();
-        members.into_iter().find(|member| member["node_id"] == node).unwrap()["certificate_end"].clone()
-    };
-    until("all know it", || agents.iter().all(|agent| !end_of(agent, "lb-2").is_null())).await;
-    let before = end_of(&agents[0], "lb-2");
-    desk.authority.renew(&id("lb-2")).unwrap().write_to(desk.path("lb-2")).unwrap();
-    desk.ok(&agents[1], &["reload"]);
-    let own = end_of(&agents[1], "lb-2");
-    assert_ne!(own, before);
-    until("all see its new end", || agents.iter().all(|agent| end_of(agent, "lb-2") == own)).await;
-    // The connection was made with the old one; of `2027-03-21T04:46:31.000Z` people read the clock.
-    let told = desk.ok(&agents[0], &["explain", "lb-2"]);
-    let shown = told.lines().find(|line| line.contains("certificate until")).unwrap();
-    assert!(shown.contains(&own.as_str().unwrap()[11..19]), "{shown}: {own}");
-}
-
 /// The output of `phalanx doctor` for `lb-1`.
 fn doctor(desk: &Desk) -> Value {
     desk.configure("lb-1", "bind-port = 0", "");
@@ -264,5 +242,31 @@ async fn an_authority_for_uris_of_one_cluster_is_of_use_and_one_for_others_is_re
             Err(error) => error,
         };
         assert!(error.to_string().contains(says), "{error}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_renewed_certificate_is_seen_by_all_at_once() {
+        let desk = Desk::new();
+        let agents = desk.three().await;
+        let end_of = |agent, node: &str| {
+            let told = desk.json(agent, &["members"]);
+            let members = told["members"].as_array().unwrap().clone();
+            members.into_iter().find(|member| member["node_id"] == node).unwrap()["certificate_end"].clone()
+        };
+        until("all know it", || agents.iter().all(|agent| !end_of(agent, "lb-2").is_null())).await;
+        let before = end_of(&agents[0], "lb-2");
+        desk.authority.renew(&id("lb-2")).unwrap().write_to(desk.path("lb-2")).unwrap();
+        desk.ok(&agents[1], &["reload"]);
+        let own = end_of(&agents[1], "lb-2");
+        assert_ne!(own, before);
+        until("all see its new end", || agents.iter().all(|agent| end_of(agent, "lb-2") == own)).await;
+        // The connection was made with the old one; of `2027-03-21T04:46:31.000Z` people read the clock.
+        let told = desk.ok(&agents[0], &["explain", "lb-2"]);
+        let shown = told.lines().find(|line| line.contains("certificate until")).unwrap();
+        assert!(shown.contains(&own.as_str().unwrap()[11..19]), "{shown}: {own}");
     }
 }

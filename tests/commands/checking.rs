@@ -61,44 +61,6 @@ async fn zones(desk: &Desk, checks: &str) -> (Vec<Agent>, Vec<(Cluster, Fleet)>)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_that_dies_is_out_of_use_at_all_balancers_and_comes_back() {
-    let desk = Desk::new();
-    let (address, mut serving, asked) = serve(&reserved_port().to_string(), 200).await;
-    let check = format!(
-        "[[check]]\nhttp = \"/health\"\ninterval = 0.2\nfall = 3\nbackends = {{ web-1 = {address:?} }}\n\
-         [[check]]\npool = \"db\"\ntcp = true\ninterval = 0.2\n"
-    );
-    let (_agents, balancers) = zones(&desk, &check).await;
-    let is = |name: &str, state| balancers.iter().all(|(_, fleet)| fleet.view(name).state == state);
-    let is_checked = || balancers.iter().all(|(_, fleet)| !fleet.view("web-1").health.opinions.is_empty());
-    until("both zones have checked it", is_checked).await;
-    let mut took = Vec::new();
-    for _ in 0..5 {
-        until("it is in use", || is("web-1", BackendState::Ready)).await;
-        serving.abort();
-        let _ = serving.await; // the listener is closed
-        let died = Instant::now();
-        until("it is down", || is("web-1", BackendState::Down)).await;
-        took.push(died.elapsed());
-        serving = serve(&address, 200).await.1;
-    }
-    took.sort_unstable();
-    println!("out of use after three checks of 200 ms each: median {:?}, worst {:?}", took[2], took[4]);
-    assert!(asked.load(SeqCst) > 0);
-    assert!(balancers[0].1.view("web-1").health.opinions.len() <= 4, "two of each zone at most");
-
-    // Checks follow the shared list without a restart.
-    let (address, _serving, _) = serve("127.0.0.1:0", 200).await;
-    let mut backend = Backend::at(address);
-    backend.pool = Some("db".into());
-    balancers[0].1.backends().set("db-1", backend).unwrap();
-    let opinions = |name: &str| balancers[0].1.view(name).health.opinions.len();
-    until("it is checked as soon as it is listed", || opinions("db-1") > 0).await;
-    balancers[0].1.backends().remove("db-1").unwrap();
-    until("nobody says anything of it any more", || opinions("db-1") == 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_backend_that_answers_with_an_error_or_not_at_all_is_down() {
     let desk = Desk::new();
     let (failing, _serving, _) = serve("127.0.0.1:0", 503).await;
@@ -149,4 +111,47 @@ fn a_check_that_makes_no_sense_is_refused_with_its_line() {
     let refused = outcome(&output);
     let says = ["lb-1.toml line", "begins with /"].iter().all(|says| refused.err.contains(says));
     assert!(refused.code != Some(0) && says, "{:?} {}", refused.code, refused.err);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_backend_that_dies_is_out_of_use_at_all_balancers_and_comes_back() {
+        let desk = Desk::new();
+        let (address, mut serving, asked) = serve(&reserved_port().to_string(), 200).await;
+        let check = format!(
+            "[[check]]\nhttp = \"/health\"\ninterval = 0.2\nfall = 3\nbackends = {{ web-1 = {address:?} }}\n\
+             [[check]]\npool = \"db\"\ntcp = true\ninterval = 0.2\n"
+        );
+        let (_agents, balancers) = zones(&desk, &check).await;
+        let is = |name: &str, state| balancers.iter().all(|(_, fleet)| fleet.view(name).state == state);
+        let is_checked =
+            || balancers.iter().all(|(_, fleet)| !fleet.view("web-1").health.opinions.is_empty());
+        until("both zones have checked it", is_checked).await;
+        let mut took = Vec::new();
+        for _ in 0..5 {
+            until("it is in use", || is("web-1", BackendState::Ready)).await;
+            serving.abort();
+            let _ = serving.await; // the listener is closed
+            let died = Instant::now();
+            until("it is down", || is("web-1", BackendState::Down)).await;
+            took.push(died.elapsed());
+            serving = serve(&address, 200).await.1;
+        }
+        took.sort_unstable();
+        println!("out of use after three checks of 200 ms each: median {:?}, worst {:?}", took[2], took[4]);
+        assert!(asked.load(SeqCst) > 0);
+        assert!(balancers[0].1.view("web-1").health.opinions.len() <= 4, "two of each zone at most");
+
+        // Checks follow the shared list without a restart.
+        let (address, _serving, _) = serve("127.0.0.1:0", 200).await;
+        let mut backend = Backend::at(address);
+        backend.pool = Some("db".into());
+        balancers[0].1.backends().set("db-1", backend).unwrap();
+        let opinions = |name: &str| balancers[0].1.view(name).health.opinions.len();
+        until("it is checked as soon as it is listed", || opinions("db-1") > 0).await;
+        balancers[0].1.backends().remove("db-1").unwrap();
+        until("nobody says anything of it any more", || opinions("db-1") == 0).await;
+    }
 }

@@ -347,46 +347,6 @@ fn a_renewal_has_a_new_serial_number_and_a_new_key() {
     desk.succeeds("node issue lb-1 --out lb-1-again");
 }
 
-#[tokio::test]
-async fn a_revoked_node_stays_out_once_the_list_is_published() {
-    let desk = Desk::with_authority();
-    for node in ["lb-1", "lb-2", "lb-3"] {
-        desk.succeeds(&format!("node issue {node} --out {node}"));
-    }
-    let told = desk.answer("crl publish --out crl.pem");
-    let before = number(&told["lists"][0]);
-    let told = desk.succeeds("node revoke lb-2");
-    assert!(told.contains("revoked 1 certificate\n") && told.contains("next: phalanx crl publish"), "{told}");
-    // The third by its number, written as other tools write it.
-    let list = desk.answer("node list");
-    let third = list["issued"].as_array().unwrap().iter().find(|leaf| leaf["node_id"] == "lb-3").unwrap();
-    let serial = third["serial"].as_str().unwrap().to_uppercase();
-    let told = desk.answer(&format!("node revoke 0x{serial}"));
-    assert_eq!(told["revoked"][0]["node_id"], "lb-3");
-    assert_eq!(told["revoked"][0]["standing"], "revoked");
-    let told = desk.answer("node revoke lb-2");
-    assert_eq!(told["revoked"], serde_json::json!([]), "to revoke twice changes nothing");
-
-    let told = desk.answer("crl publish --out crl.pem");
-    let after = number(&told["lists"][0]);
-    assert!(after > before && told["lists"][0]["revoked"] == 2, "{told}");
-    let again = desk.answer("crl publish --out crl.pem");
-    assert!(number(&again["lists"][0]) > after, "{again}");
-    assert_eq!(desk.answer("inspect crl.pem")["items"][0]["revoked"].as_array().unwrap().len(), 2);
-    assert_eq!(desk.read("ca/crl.pem"), desk.read("crl.pem"));
-
-    let one = desk.identity("lb-1").with_crl_file(desk.path("crl.pem")).unwrap();
-    let one = started(nodes::config(one, &[])).await;
-    let mut config = nodes::config(desk.identity("lb-2"), &[&one]);
-    config.bind_port = 0;
-    let two = started(config).await;
-    let refused = || one.stats().net.refused.values().sum::<u64>() > 0;
-    until("lb-2 is refused", refused).await;
-    assert_eq!((one.cluster_size(), two.cluster_size()), (1, 1));
-    one.stop().await.unwrap();
-    two.stop().await.unwrap();
-}
-
 #[test]
 fn a_certificate_that_is_not_on_record_is_revoked_by_its_file() {
     let desk = Desk::with_authority();
@@ -405,108 +365,6 @@ fn a_certificate_that_is_not_on_record_is_revoked_by_its_file() {
 }
 
 // On threads of their own, the nodes answer while the program asks them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_moves_to_another_root_without_losing_anybody() {
-    let desk = Desk::with_authority();
-    for node in ["lb-1", "lb-2"] {
-        desk.succeeds(&format!("node issue {node} --out {node}"));
-    }
-    let (one, two) = (desk.node("lb-1", &[]).await, desk.node("lb-2", &[]).await);
-    let told = desk.answer("ca rotate status");
-    assert_eq!((&told["rotating"], &told["message"]), (&false.into(), &"no rotation is under way".into()));
-
-    let told = desk.succeeds("ca rotate begin");
-    assert!(told.contains("both roots") && told.contains("next: copy ca/ca.pem to tls.ca"), "{told}");
-    assert_eq!(desk.answer("inspect ca/ca.pem")["items"].as_array().unwrap().len(), 2);
-    assert!(
-        desk.is_refused("ca rotate begin").contains("rotation: one is under way already; finish it before")
-    );
-    let refused = desk.run_line("ca rotate finish --json");
-    assert_eq!((refused.code, refused.err.as_str()), (Some(1), ""));
-    let object = one_object(&refused.out);
-    assert_eq!((&object["ok"], object["waiting"].as_array().unwrap().len()), (&false.into(), 2));
-    assert_eq!(object["next"][0], "phalanx node renew lb-1 --out certs/lb-1");
-
-    // Both roots to both nodes; their certificates are still of the old one.
-    let both = desk.read("ca/ca.pem");
-    for (node, cluster) in [("lb-1", &one), ("lb-2", &two)] {
-        desk.write(&format!("{node}/ca.pem"), &both);
-        cluster.reload_identity(desk.identity(node)).unwrap();
-    }
-    // One moves: old and new admit one another, whoever dials.
-    desk.succeeds("node renew lb-1 --out lb-1");
-    one.reload_identity(desk.identity("lb-1")).unwrap();
-    two.join(&[one.local_node().address.to_string()]).await.unwrap();
-    until("old and new see one another", || one.cluster_size() == 2 && two.cluster_size() == 2).await;
-    desk.succeeds("node issue lb-3 --out lb-3");
-    let three = desk.node("lb-3", &[&two]).await; // new dials old
-    until("all see all", || [&one, &two, &three].iter().all(|node| node.cluster_size() == 3)).await;
-
-    let ask = |node: &Cluster| format!("--ask {}", node.local_node().address);
-    let refused = desk.run_line(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
-    assert_eq!(refused.code, Some(1), "{}", refused.err);
-    assert!(refused.out.contains("not finished: 1 certificates of the old root"), "{}", refused.out);
-    assert!(refused.out.contains("lb-2: seen in use") && !refused.out.contains("lb-1:"), "{}", refused.out);
-
-    // The second is renewed, but has not taken it: its record alone proves nothing.
-    desk.succeeds("node renew lb-2 --out lb-2");
-    let told = desk.answer("ca rotate status");
-    let waiting = told["waiting"].as_array().unwrap();
-    assert_eq!(waiting.len(), 2, "{told}");
-    assert!(waiting.iter().all(|leaf| leaf["renewed_as"].is_string()), "{told}");
-    let refused = desk.run_line(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
-    assert_eq!(refused.code, Some(1), "{}", refused.out);
-    two.reload_identity(desk.identity("lb-2")).unwrap();
-    let told = desk.succeeds(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
-    assert!(told.contains("dropped the old root") && told.contains("next: copy ca/ca.pem"), "{told}");
-    assert_eq!(names(&desk.path("ca")), ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"]);
-    assert_eq!(desk.answer("inspect ca/ca.pem")["items"].as_array().unwrap().len(), 1);
-
-    let new = desk.read("ca/ca.pem");
-    for (node, cluster) in [("lb-1", &one), ("lb-2", &two), ("lb-3", &three)] {
-        desk.write(&format!("{node}/ca.pem"), &new);
-        cluster.reload_identity(desk.identity(node)).unwrap();
-    }
-    desk.succeeds("node issue lb-4 --out lb-4");
-    let four = desk.node("lb-4", &[&one]).await;
-    until("all four see all", || [&one, &two, &three, &four].iter().all(|node| node.cluster_size() == 4))
-        .await;
-    for node in [one, two, three, four] {
-        node.stop().await.unwrap();
-    }
-}
-
-#[test]
-fn a_rotation_ends_by_files_that_are_in_use_or_by_revocation() {
-    let desk = Desk::with_authority();
-    for node in ["a", "b", "c"] {
-        desk.succeeds(&format!("node issue {node} --out certs/{node}"));
-    }
-    desk.succeeds("ca rotate begin");
-    desk.succeeds("node renew a --out certs/a");
-    let told = desk.run_line("ca rotate finish --shown certs --json");
-    let object = one_object(&told.out);
-    let waiting: Vec<_> = object["waiting"].as_array().unwrap().iter().map(|leaf| &leaf["node_id"]).collect();
-    assert_eq!((told.code, waiting), (Some(1), vec![&Value::from("b"), &Value::from("c")]));
-    assert_eq!(object["shown"], 3);
-    desk.succeeds("node renew b --out certs/b");
-    desk.succeeds("node revoke c"); // it will not come back
-    fs::remove_dir_all(desk.path("certs/c")).unwrap();
-    assert_eq!(desk.run_line("ca rotate finish").code, Some(1), "nobody has shown that a and b have moved");
-    // A certificate of another authority proves nothing.
-    desk.succeeds("ca init edge --dir other");
-    desk.succeeds("node issue b --out foreign/b --dir other");
-    assert_eq!(desk.run_line("ca rotate finish --shown certs/a --shown foreign").code, Some(1));
-    let told = desk.answer("ca rotate status --shown certs");
-    assert_eq!(told["waiting"], serde_json::json!([]));
-    assert!(told["next"][0].as_str().unwrap().starts_with("phalanx ca rotate finish"), "{told}");
-    desk.succeeds("ca rotate finish --shown certs");
-    let told = desk.answer("node list");
-    let dropped = |leaf: &&Value| leaf["standing"] == "dropped";
-    assert_eq!(told["issued"].as_array().unwrap().iter().filter(dropped).count(), 3, "{told}");
-    desk.succeeds("ca rotate begin"); // and so on
-}
-
 #[test]
 fn inspect_says_what_a_file_holds_and_shows_no_secret() {
     let desk = Desk::with_authority();
@@ -682,4 +540,166 @@ async fn doctor_recognises_a_running_node_whose_certificate_follows_its_key() {
     let tls = "tls = { ca = 'ca.pem', cert = 'key.pem', key = 'key.pem' }";
     desk.write("lb-1/lb.toml", format!("[cluster]\nenabled = true\n{bind}\n{tls}"));
     assert_eq!(desk.answer("doctor --config lb-1/lb.toml")["running"], true);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_moves_to_another_root_without_losing_anybody() {
+        let desk = Desk::with_authority();
+        for node in ["lb-1", "lb-2"] {
+            desk.succeeds(&format!("node issue {node} --out {node}"));
+        }
+        let (one, two) = (desk.node("lb-1", &[]).await, desk.node("lb-2", &[]).await);
+        let told = desk.answer("ca rotate status");
+        assert_eq!(
+            (&told["rotating"], &told["message"]),
+            (&false.into(), &"no rotation is under way".into())
+        );
+
+        let told = desk.succeeds("ca rotate begin");
+        assert!(told.contains("both roots") && told.contains("next: copy ca/ca.pem to tls.ca"), "{told}");
+        assert_eq!(desk.answer("inspect ca/ca.pem")["items"].as_array().unwrap().len(), 2);
+        assert!(
+            desk.is_refused("ca rotate begin")
+                .contains("rotation: one is under way already; finish it before")
+        );
+        let refused = desk.run_line("ca rotate finish --json");
+        assert_eq!((refused.code, refused.err.as_str()), (Some(1), ""));
+        let object = one_object(&refused.out);
+        assert_eq!((&object["ok"], object["waiting"].as_array().unwrap().len()), (&false.into(), 2));
+        assert_eq!(object["next"][0], "phalanx node renew lb-1 --out certs/lb-1");
+
+        // Both roots to both nodes; their certificates are still of the old one.
+        let both = desk.read("ca/ca.pem");
+        for (node, cluster) in [("lb-1", &one), ("lb-2", &two)] {
+            desk.write(&format!("{node}/ca.pem"), &both);
+            cluster.reload_identity(desk.identity(node)).unwrap();
+        }
+        // One moves: old and new admit one another, whoever dials.
+        desk.succeeds("node renew lb-1 --out lb-1");
+        one.reload_identity(desk.identity("lb-1")).unwrap();
+        two.join(&[one.local_node().address.to_string()]).await.unwrap();
+        until("old and new see one another", || one.cluster_size() == 2 && two.cluster_size() == 2).await;
+        desk.succeeds("node issue lb-3 --out lb-3");
+        let three = desk.node("lb-3", &[&two]).await; // new dials old
+        until("all see all", || [&one, &two, &three].iter().all(|node| node.cluster_size() == 3)).await;
+
+        let ask = |node: &Cluster| format!("--ask {}", node.local_node().address);
+        let refused = desk.run_line(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
+        assert_eq!(refused.code, Some(1), "{}", refused.err);
+        assert!(refused.out.contains("not finished: 1 certificates of the old root"), "{}", refused.out);
+        assert!(
+            refused.out.contains("lb-2: seen in use") && !refused.out.contains("lb-1:"),
+            "{}",
+            refused.out
+        );
+
+        // The second is renewed, but has not taken it: its record alone proves nothing.
+        desk.succeeds("node renew lb-2 --out lb-2");
+        let told = desk.answer("ca rotate status");
+        let waiting = told["waiting"].as_array().unwrap();
+        assert_eq!(waiting.len(), 2, "{told}");
+        assert!(waiting.iter().all(|leaf| leaf["renewed_as"].is_string()), "{told}");
+        let refused = desk.run_line(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
+        assert_eq!(refused.code, Some(1), "{}", refused.out);
+        two.reload_identity(desk.identity("lb-2")).unwrap();
+        let told = desk.succeeds(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
+        assert!(told.contains("dropped the old root") && told.contains("next: copy ca/ca.pem"), "{told}");
+        assert_eq!(names(&desk.path("ca")), ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"]);
+        assert_eq!(desk.answer("inspect ca/ca.pem")["items"].as_array().unwrap().len(), 1);
+
+        let new = desk.read("ca/ca.pem");
+        for (node, cluster) in [("lb-1", &one), ("lb-2", &two), ("lb-3", &three)] {
+            desk.write(&format!("{node}/ca.pem"), &new);
+            cluster.reload_identity(desk.identity(node)).unwrap();
+        }
+        desk.succeeds("node issue lb-4 --out lb-4");
+        let four = desk.node("lb-4", &[&one]).await;
+        until("all four see all", || [&one, &two, &three, &four].iter().all(|node| node.cluster_size() == 4))
+            .await;
+        for node in [one, two, three, four] {
+            node.stop().await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_revoked_node_stays_out_once_the_list_is_published() {
+        let desk = Desk::with_authority();
+        for node in ["lb-1", "lb-2", "lb-3"] {
+            desk.succeeds(&format!("node issue {node} --out {node}"));
+        }
+        let told = desk.answer("crl publish --out crl.pem");
+        let before = number(&told["lists"][0]);
+        let told = desk.succeeds("node revoke lb-2");
+        assert!(
+            told.contains("revoked 1 certificate\n") && told.contains("next: phalanx crl publish"),
+            "{told}"
+        );
+        // The third by its number, written as other tools write it.
+        let list = desk.answer("node list");
+        let third = list["issued"].as_array().unwrap().iter().find(|leaf| leaf["node_id"] == "lb-3").unwrap();
+        let serial = third["serial"].as_str().unwrap().to_uppercase();
+        let told = desk.answer(&format!("node revoke 0x{serial}"));
+        assert_eq!(told["revoked"][0]["node_id"], "lb-3");
+        assert_eq!(told["revoked"][0]["standing"], "revoked");
+        let told = desk.answer("node revoke lb-2");
+        assert_eq!(told["revoked"], serde_json::json!([]), "to revoke twice changes nothing");
+
+        let told = desk.answer("crl publish --out crl.pem");
+        let after = number(&told["lists"][0]);
+        assert!(after > before && told["lists"][0]["revoked"] == 2, "{told}");
+        let again = desk.answer("crl publish --out crl.pem");
+        assert!(number(&again["lists"][0]) > after, "{again}");
+        assert_eq!(desk.answer("inspect crl.pem")["items"][0]["revoked"].as_array().unwrap().len(), 2);
+        assert_eq!(desk.read("ca/crl.pem"), desk.read("crl.pem"));
+
+        let one = desk.identity("lb-1").with_crl_file(desk.path("crl.pem")).unwrap();
+        let one = started(nodes::config(one, &[])).await;
+        let mut config = nodes::config(desk.identity("lb-2"), &[&one]);
+        config.bind_port = 0;
+        let two = started(config).await;
+        let refused = || one.stats().net.refused.values().sum::<u64>() > 0;
+        until("lb-2 is refused", refused).await;
+        assert_eq!((one.cluster_size(), two.cluster_size()), (1, 1));
+        one.stop().await.unwrap();
+        two.stop().await.unwrap();
+    }
+
+    #[test]
+    fn a_rotation_ends_by_files_that_are_in_use_or_by_revocation() {
+        let desk = Desk::with_authority();
+        for node in ["a", "b", "c"] {
+            desk.succeeds(&format!("node issue {node} --out certs/{node}"));
+        }
+        desk.succeeds("ca rotate begin");
+        desk.succeeds("node renew a --out certs/a");
+        let told = desk.run_line("ca rotate finish --shown certs --json");
+        let object = one_object(&told.out);
+        let waiting: Vec<_> =
+            object["waiting"].as_array().unwrap().iter().map(|leaf| &leaf["node_id"]).collect();
+        assert_eq!((told.code, waiting), (Some(1), vec![&Value::from("b"), &Value::from("c")]));
+        assert_eq!(object["shown"], 3);
+        desk.succeeds("node renew b --out certs/b");
+        desk.succeeds("node revoke c"); // it will not come back
+        fs::remove_dir_all(desk.path("certs/c")).unwrap();
+        assert_eq!(
+            desk.run_line("ca rotate finish").code,
+            Some(1),
+            "nobody has shown that a and b have moved"
+        );
+        // A certificate of another authority proves nothing.
+        desk.succeeds("ca init edge --dir other");
+        desk.succeeds("node issue b --out foreign/b --dir other");
+        assert_eq!(desk.run_line("ca rotate finish --shown certs/a --shown foreign").code, Some(1));
+        let told = desk.answer("ca rotate status --shown certs");
+        assert_eq!(told["waiting"], serde_json::json!([]));
+        assert!(told["next"][0].as_str().unwrap().starts_with("phalanx ca rotate finish"), "{told}");
+        desk.succeeds("ca rotate finish --shown certs");
+        let told = desk.answer("node list");
+        let dropped = |leaf: &&Value| leaf["standing"] == "dropped";
+        assert_eq!(told["issued"].as_array().unwrap().iter().filter(dropped).count(), 3, "{told}");
+        desk.succeeds("ca rotate begin"); // and so on
+    }
 }

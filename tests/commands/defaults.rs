@@ -9,37 +9,6 @@ use crate::support::{
     wait::until,
 };
 
-#[tokio::test]
-async fn the_sample_enrols_and_keeps_a_drain_over_a_restart_of_all_nodes() {
-    let desk = Desk::new();
-    desk.line("ca init edge", 0);
-    let issuer = desk.issuer("fra", &[], "").await;
-    let sample = include_str!("../../contrib/agent.toml").replace("/var/lib/phalanx", "state");
-    let mut agents = Vec::new();
-    for name in ["lb-1", "lb-2"] {
-        fs::create_dir(desk.path(name)).unwrap();
-        fs::write(desk.path(name).join("agent.toml"), &sample).unwrap();
-        desk.line(&format!("token {name} --out {name}/token"), 0);
-        agents.push(desk.start_in(name, &[], &reserved_udp_port().to_string()).await);
-    }
-    desk.ok(&agents[0], &["drain", "web-1", "--force", "--why", "kernel update"]);
-    let has_drain =
-        |agent: &Agent| desk.run(agent, &["get", "drain", "--json"], "").out.contains("kernel update");
-    until("both nodes have the drain", || agents.iter().all(has_drain)).await;
-    for agent in &mut agents {
-        agent.signal("TERM");
-        assert_eq!(agent.ended().await, Some(0));
-    }
-    drop(issuer);
-
-    // Each node starts alone, so it can have the drain only from its own disk.
-    for old in &agents {
-        fs::remove_file(desk.path(&old.name).join("token")).unwrap();
-        let agent = desk.start_in(&old.name, &[], &old.address).await;
-        assert!(has_drain(&agent), "{}", desk.log(&agent.name));
-    }
-}
-
 #[test]
 fn without_the_default_file_agent_and_doctor_ask_for_a_configuration() {
     if Path::new("/etc/phalanx").exists() {
@@ -75,4 +44,39 @@ fn the_manual_has_the_subcommands_with_their_examples() {
     assert!(page("phalanx.1").contains("EXIT CODES"));
     assert!(page("phalanx-ca-init.1").split_once(".SH EXAMPLE").unwrap().1.contains("phalanx ca init edge"));
     assert!(desk.line("manual --out man/phalanx.1", 3).contains("choose another directory"));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_sample_enrols_and_keeps_a_drain_over_a_restart_of_all_nodes() {
+        let desk = Desk::new();
+        desk.line("ca init edge", 0);
+        let issuer = desk.issuer("fra", &[], "").await;
+        let sample = include_str!("../../contrib/agent.toml").replace("/var/lib/phalanx", "state");
+        let mut agents = Vec::new();
+        for name in ["lb-1", "lb-2"] {
+            fs::create_dir(desk.path(name)).unwrap();
+            fs::write(desk.path(name).join("agent.toml"), &sample).unwrap();
+            desk.line(&format!("token {name} --out {name}/token"), 0);
+            agents.push(desk.start_in(name, &[], &reserved_udp_port().to_string()).await);
+        }
+        desk.ok(&agents[0], &["drain", "web-1", "--force", "--why", "kernel update"]);
+        let has_drain =
+            |agent: &Agent| desk.run(agent, &["get", "drain", "--json"], "").out.contains("kernel update");
+        until("both nodes have the drain", || agents.iter().all(has_drain)).await;
+        for agent in &mut agents {
+            agent.signal("TERM");
+            assert_eq!(agent.ended().await, Some(0));
+        }
+        drop(issuer);
+
+        // Each node starts alone, so it can have the drain only from its own disk.
+        for old in &agents {
+            fs::remove_file(desk.path(&old.name).join("token")).unwrap();
+            let agent = desk.start_in(&old.name, &[], &old.address).await;
+            assert!(has_drain(&agent), "{}", desk.log(&agent.name));
+        }
+    }
 }

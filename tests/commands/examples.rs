@@ -55,67 +55,6 @@ fn run_grpc_client() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_hyper_proxy_fails_no_request_through_a_drain_a_removal_and_a_refusing_backend() {
-    let stage = Stage::new("web").await;
-    let front = reserved_port();
-    let _proxy = stage.desk.logged(PROGRAM, &mut stage.program("run_hyper_proxy", front));
-    until("the proxy listens", || std::net::TcpStream::connect(front).is_ok()).await;
-    let download = tokio::spawn(async move { download(front).await });
-    until("the download has begun", || stage.downloads() == 1).await;
-    let load: Vec<_> =
-        (0..4).map(|_| Load::paced(Duration::from_millis(1), || Client::new("hyper", front))).collect();
-
-    stage.play().await;
-    assert!(download.await.unwrap().ends_with("end\r\n0\r\n\r\n"));
-    assert_eq!(load.iter().flat_map(Load::faults).collect::<Vec<_>>(), [""; 0]);
-
-    for name in ["web-1", "web-2", "web-3", "web-4"] {
-        stage.desk.run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
-    }
-    let mut client = Client::new("hyper", front);
-    let wait = Wait::begin();
-    while !client.get("/").await.is_err_and(|error| error.to_string().contains("503")) {
-        wait.pause("an empty pool is answered with 503").await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_grpc_client_fails_no_call_through_a_drain_a_removal_and_a_refusing_backend() {
-    let stage = Stage::new("grpc").await;
-    let mut command = stage.program("run_grpc_client", reserved_port());
-    command.stdin(Stdio::piped()).stdout(fs::File::create(stage.desk.path("calls")).unwrap());
-    let mut client: Process = stage.desk.logged(PROGRAM, &mut command);
-    let mut input = client.0.stdin.take().unwrap();
-    writeln!(input, "watch").unwrap();
-    until("the stream has begun", || stage.downloads() == 1).await;
-    let mut sent = 0;
-    let calling = async {
-        loop {
-            // Several at a time, so that some wait for a connection that another one makes.
-            input.write_all(b"check\ncheck\ncheck\ncheck\n").unwrap();
-            sent += 4;
-            until("the calls have ended", || stage.desk.read("calls").lines().count() >= sent).await;
-        }
-    };
-    tokio::select! {
-        () = stage.play() => {}
-        () = calling => {}
-    }
-    until("the stream has ended", || stage.desk.read("calls").contains("answered watch")).await;
-    let calls = stage.desk.read("calls");
-    assert_eq!(calls.lines().filter(|line| line.contains("failed")).collect::<Vec<_>>(), [""; 0]);
-
-    for name in ["web-1", "web-2", "web-3"] {
-        stage.desk.run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
-    }
-    until("a call fails as callers expect", || {
-        writeln!(input, "check").unwrap();
-        stage.desk.read("calls").contains("failed with Unavailable: backend web-4 at")
-    })
-    .await;
-}
-
 async fn download(front: SocketAddr) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -288,4 +227,69 @@ fn answer(
     };
     let frames = stream::iter([Frame::data(first.into())]).chain(stream::once(end));
     response.body(StreamBody::new(frames.map(Ok).boxed()))
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_grpc_client_fails_no_call_through_a_drain_a_removal_and_a_refusing_backend() {
+        let stage = Stage::new("grpc").await;
+        let mut command = stage.program("run_grpc_client", reserved_port());
+        command.stdin(Stdio::piped()).stdout(fs::File::create(stage.desk.path("calls")).unwrap());
+        let mut client: Process = stage.desk.logged(PROGRAM, &mut command);
+        let mut input = client.0.stdin.take().unwrap();
+        writeln!(input, "watch").unwrap();
+        until("the stream has begun", || stage.downloads() == 1).await;
+        let mut sent = 0;
+        let calling = async {
+            loop {
+                // Several at a time, so that some wait for a connection that another one makes.
+                input.write_all(b"check\ncheck\ncheck\ncheck\n").unwrap();
+                sent += 4;
+                until("the calls have ended", || stage.desk.read("calls").lines().count() >= sent).await;
+            }
+        };
+        tokio::select! {
+            () = stage.play() => {}
+            () = calling => {}
+        }
+        until("the stream has ended", || stage.desk.read("calls").contains("answered watch")).await;
+        let calls = stage.desk.read("calls");
+        assert_eq!(calls.lines().filter(|line| line.contains("failed")).collect::<Vec<_>>(), [""; 0]);
+
+        for name in ["web-1", "web-2", "web-3"] {
+            stage.desk.run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
+        }
+        until("a call fails as callers expect", || {
+            writeln!(input, "check").unwrap();
+            stage.desk.read("calls").contains("failed with Unavailable: backend web-4 at")
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_hyper_proxy_fails_no_request_through_a_drain_a_removal_and_a_refusing_backend() {
+        let stage = Stage::new("web").await;
+        let front = reserved_port();
+        let _proxy = stage.desk.logged(PROGRAM, &mut stage.program("run_hyper_proxy", front));
+        until("the proxy listens", || std::net::TcpStream::connect(front).is_ok()).await;
+        let download = tokio::spawn(async move { download(front).await });
+        until("the download has begun", || stage.downloads() == 1).await;
+        let load: Vec<_> =
+            (0..4).map(|_| Load::paced(Duration::from_millis(1), || Client::new("hyper", front))).collect();
+
+        stage.play().await;
+        assert!(download.await.unwrap().ends_with("end\r\n0\r\n\r\n"));
+        assert_eq!(load.iter().flat_map(Load::faults).collect::<Vec<_>>(), [""; 0]);
+
+        for name in ["web-1", "web-2", "web-3", "web-4"] {
+            stage.desk.run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
+        }
+        let mut client = Client::new("hyper", front);
+        let wait = Wait::begin();
+        while !client.get("/").await.is_err_and(|error| error.to_string().contains("503")) {
+            wait.pause("an empty pool is answered with 503").await;
+        }
+    }
 }

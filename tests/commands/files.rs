@@ -350,128 +350,132 @@ const PLACES: [&str; 14] = [
     "'''KEY''' = 1",
 ];
 
-#[test]
-fn no_error_holds_a_key_that_was_read_in_any_place() {
-    let files = Files::new();
-    let path = files.path("tried.toml");
-    let told = || {
-        let made = Config::load(&path).and_then(|config| {
-            let shown = format!("{config:?}");
-            Cluster::new(config).map(|_| shown)
-        });
-        let told = made.unwrap_or_else(|error| format!("{error}\n{error:?}"));
-        format!("{told}\n{:?}", Diagnosis::of_file(&path))
-    };
-    for (name, text, secret) in keys() {
-        fs::write(&path, &text).unwrap();
-        assert_silent(&told(), &secret, &format!("{name} as configuration"));
-        for place in PLACES {
-            let of = place.split(' ').next().unwrap();
-            let without = fs::read_to_string(files.configure("lb-1", &[], "")).unwrap();
-            let without: String = without
-                .lines()
-                .filter(|line| !line.starts_with(of))
-                .map(|line| line.to_owned() + "\n")
-                .collect();
-            fs::write(&path, without + &place.replace("KEY", &text)).unwrap();
-            assert_silent(&told(), &secret, &format!("{name} in {place}"));
-        }
-        files.write("broken", &text);
-        for key in ["ca", "cert", "key"] {
-            fs::copy(files.configure("lb-1", &[(key, "broken")], ""), &path).unwrap();
-            assert_silent(&told(), &secret, &format!("{name} as the file of tls.{key}"));
-        }
-        for more in ["tls.crl = \"broken\"", "seeds-file = \"broken\""] {
-            fs::copy(files.configure("lb-1", &[], more), &path).unwrap();
-            assert_silent(&told(), &secret, &format!("{name} as the file of {more}"));
-        }
-    }
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn no_command_shows_a_key() {
-    let (files, desk) = (Files::new(), Desk::new());
-    let good = files.configure("lb-1", &[], "");
-    let good = good.to_str().unwrap();
-    for (name, text, secret) in keys() {
-        let run = |arguments: &[&str], variables: &[&str]| {
-            let mut command = desk.command(arguments);
-            command.envs(variables.iter().map(|variable| (*variable, &text)));
-            let told = outcome(&command.output().unwrap());
-            assert_silent(&(told.out + &told.err), &secret, &format!("{arguments:?} of {name}"));
+    #[test]
+    fn no_error_holds_a_key_that_was_read_in_any_place() {
+        let files = Files::new();
+        let path = files.path("tried.toml");
+        let told = || {
+            let made = Config::load(&path).and_then(|config| {
+                let shown = format!("{config:?}");
+                Cluster::new(config).map(|_| shown)
+            });
+            let told = made.unwrap_or_else(|error| format!("{error}\n{error:?}"));
+            format!("{told}\n{:?}", Diagnosis::of_file(&path))
         };
-        files.write("broken", &text);
-        let broken = files.path("broken");
-        let broken = broken.to_str().unwrap();
-        run(&["inspect", broken], &[]);
-        run(&["inspect", &text], &[]);
-        run(&["doctor", "--json", "--config", broken], &[]);
-        run(&["agent", "--config", broken], &[]);
-        let settings = ["TLS_KEY", "TLS_CA", "SEEDS", "ZONE", "TAGS", "NODE_ID", "BIND_PORT", "SECRET"];
-        let variables = settings.map(|setting| format!("PHALANX_{setting}"));
-        run(&["doctor", "--config", good], &variables.each_ref().map(String::as_str));
-        run(&["agent", "--config", good], &variables.each_ref().map(String::as_str));
-        let config = fs::read_to_string(good).unwrap();
-        files.write(
-            "agent.toml",
-            format!("{config}[agent]\nsocket = '''{text}'''\nlog = '''{text}'''\nui = '''{text}'''\n"),
-        );
-        run(&["agent", "--config", files.path("agent.toml").to_str().unwrap()], &[]);
-    }
-}
-
-#[tokio::test]
-async fn a_running_agent_reveals_no_key() {
-    let desk = Desk::new();
-    let view = if cfg!(feature = "ui") { "ui = 0" } else { "" };
-    let settings = "bind-port = 0\ntls.watch = true\ntls.watch-interval-ms = 100";
-    desk.configure("lb-1", settings, view);
-    let agent = desk.start_configured("lb-1").await;
-    let mut events = agent.connect();
-    events.say(format!("{}\n", json!({ "command": "watch" })).as_bytes());
-    if cfg!(feature = "ui") {
-        until("the page is served", || desk.log("lb-1").contains("http://")).await;
-    }
-    let page = cfg!(feature = "ui").then(|| {
-        let log = desk.log("lb-1");
-        let site = log.split("http://").nth(1).unwrap().split('/').next().unwrap().to_owned();
-        let mut page = TcpStream::connect(&site).unwrap();
-        page.set_read_timeout(Some(LIMIT)).unwrap();
-        page.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
-        page
-    });
-    let key = desk.path("lb-1/key.pem");
-    let (config, good) = (desk.path("lb-1.toml"), fs::read(&key).unwrap());
-    let sound = fs::read_to_string(&config).unwrap();
-    let (mut talk, reload, mut told) = (agent.connect(), json!({ "command": "reload" }), String::new());
-    for (_, text, _) in keys() {
-        fs::write(&key, &text).unwrap();
-        told += &talk.ask(&reload).to_string();
-        fs::write(&key, &good).unwrap();
-        for place in PLACES {
-            fs::write(
-                &config,
-                sound.replacen("[agent]", &format!("{}\n[agent]", place.replace("KEY", &text)), 1),
-            )
-            .unwrap();
-            told += &talk.ask(&reload).to_string();
+        for (name, text, secret) in keys() {
+            fs::write(&path, &text).unwrap();
+            assert_silent(&told(), &secret, &format!("{name} as configuration"));
+            for place in PLACES {
+                let of = place.split(' ').next().unwrap();
+                let without = fs::read_to_string(files.configure("lb-1", &[], "")).unwrap();
+                let without: String = without
+                    .lines()
+                    .filter(|line| !line.starts_with(of))
+                    .map(|line| line.to_owned() + "\n")
+                    .collect();
+                fs::write(&path, without + &place.replace("KEY", &text)).unwrap();
+                assert_silent(&told(), &secret, &format!("{name} in {place}"));
+            }
+            files.write("broken", &text);
+            for key in ["ca", "cert", "key"] {
+                fs::copy(files.configure("lb-1", &[(key, "broken")], ""), &path).unwrap();
+                assert_silent(&told(), &secret, &format!("{name} as the file of tls.{key}"));
+            }
+            for more in ["tls.crl = \"broken\"", "seeds-file = \"broken\""] {
+                fs::copy(files.configure("lb-1", &[], more), &path).unwrap();
+                assert_silent(&told(), &secret, &format!("{name} as the file of {more}"));
+            }
         }
-        fs::write(&config, &sound).unwrap();
     }
-    fs::write(&key, &keys()[0].1).unwrap();
-    let failed = || desk.log("lb-1").matches("identity reload failed").count();
-    until("the broken key was looked at by itself", || failed() > 0).await;
-    for asked in ["info", "members", "stats"] {
-        told += &desk.json(&agent, &[asked]).to_string();
+
+    #[tokio::test]
+    async fn a_running_agent_reveals_no_key() {
+        let desk = Desk::new();
+        let view = if cfg!(feature = "ui") { "ui = 0" } else { "" };
+        let settings = "bind-port = 0\ntls.watch = true\ntls.watch-interval-ms = 100";
+        desk.configure("lb-1", settings, view);
+        let agent = desk.start_configured("lb-1").await;
+        let mut events = agent.connect();
+        events.say(format!("{}\n", json!({ "command": "watch" })).as_bytes());
+        if cfg!(feature = "ui") {
+            until("the page is served", || desk.log("lb-1").contains("http://")).await;
+        }
+        let page = cfg!(feature = "ui").then(|| {
+            let log = desk.log("lb-1");
+            let site = log.split("http://").nth(1).unwrap().split('/').next().unwrap().to_owned();
+            let mut page = TcpStream::connect(&site).unwrap();
+            page.set_read_timeout(Some(LIMIT)).unwrap();
+            page.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
+            page
+        });
+        let key = desk.path("lb-1/key.pem");
+        let (config, good) = (desk.path("lb-1.toml"), fs::read(&key).unwrap());
+        let sound = fs::read_to_string(&config).unwrap();
+        let (mut talk, reload, mut told) = (agent.connect(), json!({ "command": "reload" }), String::new());
+        for (_, text, _) in keys() {
+            fs::write(&key, &text).unwrap();
+            told += &talk.ask(&reload).to_string();
+            fs::write(&key, &good).unwrap();
+            for place in PLACES {
+                fs::write(
+                    &config,
+                    sound.replacen("[agent]", &format!("{}\n[agent]", place.replace("KEY", &text)), 1),
+                )
+                .unwrap();
+                told += &talk.ask(&reload).to_string();
+            }
+            fs::write(&config, &sound).unwrap();
+        }
+        fs::write(&key, &keys()[0].1).unwrap();
+        let failed = || desk.log("lb-1").matches("identity reload failed").count();
+        until("the broken key was looked at by itself", || failed() > 0).await;
+        for asked in ["info", "members", "stats"] {
+            told += &desk.json(&agent, &[asked]).to_string();
+        }
+        desk.ok(&agent, &["leave"]);
+        let mut rest = String::new();
+        events.0.read_to_string(&mut rest).unwrap();
+        assert!(rest.contains("identity-reload-failed"), "{rest}");
+        let mut live = Vec::new();
+        page.map(|mut page| page.read_to_end(&mut live));
+        let all = [told, rest, String::from_utf8_lossy(&live).into_owned(), desk.log("lb-1")].concat();
+        for (name, _, secret) in keys() {
+            assert_silent(&all, &secret, name);
+        }
     }
-    desk.ok(&agent, &["leave"]);
-    let mut rest = String::new();
-    events.0.read_to_string(&mut rest).unwrap();
-    assert!(rest.contains("identity-reload-failed"), "{rest}");
-    let mut live = Vec::new();
-    page.map(|mut page| page.read_to_end(&mut live));
-    let all = [told, rest, String::from_utf8_lossy(&live).into_owned(), desk.log("lb-1")].concat();
-    for (name, _, secret) in keys() {
-        assert_silent(&all, &secret, name);
+
+    #[test]
+    fn no_command_shows_a_key() {
+        let (files, desk) = (Files::new(), Desk::new());
+        let good = files.configure("lb-1", &[], "");
+        let good = good.to_str().unwrap();
+        for (name, text, secret) in keys() {
+            let run = |arguments: &[&str], variables: &[&str]| {
+                let mut command = desk.command(arguments);
+                command.envs(variables.iter().map(|variable| (*variable, &text)));
+                let told = outcome(&command.output().unwrap());
+                assert_silent(&(told.out + &told.err), &secret, &format!("{arguments:?} of {name}"));
+            };
+            files.write("broken", &text);
+            let broken = files.path("broken");
+            let broken = broken.to_str().unwrap();
+            run(&["inspect", broken], &[]);
+            run(&["inspect", &text], &[]);
+            run(&["doctor", "--json", "--config", broken], &[]);
+            run(&["agent", "--config", broken], &[]);
+            let settings = ["TLS_KEY", "TLS_CA", "SEEDS", "ZONE", "TAGS", "NODE_ID", "BIND_PORT", "SECRET"];
+            let variables = settings.map(|setting| format!("PHALANX_{setting}"));
+            run(&["doctor", "--config", good], &variables.each_ref().map(String::as_str));
+            run(&["agent", "--config", good], &variables.each_ref().map(String::as_str));
+            let config = fs::read_to_string(good).unwrap();
+            files.write(
+                "agent.toml",
+                format!("{config}[agent]\nsocket = '''{text}'''\nlog = '''{text}'''\nui = '''{text}'''\n"),
+            );
+            run(&["agent", "--config", files.path("agent.toml").to_str().unwrap()], &[]);
+        }
     }
 }

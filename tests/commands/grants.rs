@@ -55,36 +55,6 @@ fn the_commands_give_keep_and_show_grants_and_demote_only_after_a_revocation() {
 }
 
 #[test]
-fn the_last_operator_is_revoked_only_with_the_flag() {
-    let (issue, token) =
-        ("node issue ops --grant operator --out ops", "token ops --grant operator --out token");
-    for (make, revoke) in [
-        (issue, "node revoke ops"),
-        (issue, "node revoke SERIAL"),
-        (issue, "node revoke --cert ops/cert.pem"),
-        (token, "node revoke ops"),
-        (token, "issuer revoke fra"),
-        ("token --group ops --grant operator --out token", "token revoke ops --with-nodes"),
-    ] {
-        let desk = with_authority();
-        for name in ["lon", "fra"] {
-            desk.line(
-                &format!("issuer create {name} --address 127.0.0.1:7947 --grant operator --out {name}"),
-                0,
-            );
-        }
-        let made = json_of(&desk, &format!("{make} --zone fra"));
-        let revoke = revoke.replace("SERIAL", made["serial"].as_str().unwrap());
-        let list = || fs::read(desk.path("ca/crl.pem")).unwrap();
-        let before = list();
-        says(&desk, &revoke, 3, "the last operator (ops)");
-        assert_eq!(list(), before);
-        says(&desk, &format!("{revoke} --last-operator"), 0, ADOPTION);
-        assert_ne!(list(), before);
-    }
-}
-
-#[test]
 fn revoking_an_operator_names_those_that_can_adopt_its_orders() {
     let desk = with_authority();
     for name in ["ops-1", "ops-2"] {
@@ -123,4 +93,38 @@ async fn a_host_enrols_with_several_grants_and_openssl_accepts_its_chain_and_lis
     }
     let subject = String::from_utf8(openssl.read(&["subject"])).unwrap();
     assert!(subject.contains("OU=phalanx:writes:c,OU=phalanx:writes:a,"), "{subject}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_last_operator_is_revoked_only_with_the_flag() {
+        let (issue, token) =
+            ("node issue ops --grant operator --out ops", "token ops --grant operator --out token");
+        for (make, revoke) in [
+            (issue, "node revoke ops"),
+            (issue, "node revoke SERIAL"),
+            (issue, "node revoke --cert ops/cert.pem"),
+            (token, "node revoke ops"),
+            (token, "issuer revoke fra"),
+            ("token --group ops --grant operator --out token", "token revoke ops --with-nodes"),
+        ] {
+            let desk = with_authority();
+            for name in ["lon", "fra"] {
+                desk.line(
+                    &format!("issuer create {name} --address 127.0.0.1:7947 --grant operator --out {name}"),
+                    0,
+                );
+            }
+            let made = json_of(&desk, &format!("{make} --zone fra"));
+            let revoke = revoke.replace("SERIAL", made["serial"].as_str().unwrap());
+            let list = || fs::read(desk.path("ca/crl.pem")).unwrap();
+            let before = list();
+            says(&desk, &revoke, 3, "the last operator (ops)");
+            assert_eq!(list(), before);
+            says(&desk, &format!("{revoke} --last-operator"), 0, ADOPTION);
+            assert_ne!(list(), before);
+        }
+    }
 }

@@ -11,14 +11,11 @@ mod certificates;
 mod checking;
 mod cli;
 mod defaults;
-mod enrolment;
 #[cfg(all(target_os = "linux", feature = "tower"))]
 mod examples;
 mod files;
 mod grants;
 mod habits;
-mod hosts;
-mod kills;
 #[cfg(target_os = "linux")]
 mod limit_rules;
 #[cfg(target_os = "linux")]
@@ -27,9 +24,7 @@ mod mistakes;
 mod network;
 mod orders;
 mod outage;
-mod roles;
-mod roll;
-mod rolling;
+mod slow;
 #[path = "../support/mod.rs"]
 mod support;
 mod trust;

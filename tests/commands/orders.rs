@@ -40,36 +40,6 @@ fn out(desk: &Desk, agent: &Agent) -> String {
 }
 
 #[tokio::test]
-async fn an_order_names_backends_by_name_pool_address_or_zone() {
-    let desk = Desk::new();
-    let agent = desk.start("lb-1", &[]).await;
-    for (name, place) in [
-        ("a", "10.0.0.1:80 --pool web --zone fra"),
-        ("b", "10.0.0.1:81 --pool api --zone fra"),
-        ("c", "10.0.0.2:80 --pool web --zone lon"),
-        ("d", "10.0.0.3:80 --pool api --zone lon"),
-    ] {
-        order(&desk, &agent, &format!("backends add {name} {place}"));
-    }
-    for (words, meant) in
-        [("a d", "a d"), ("api/b", "b"), ("10.0.0.1:81", "b"), ("10.0.0.1", "a b"), ("--zone lon", "c d")]
-    {
-        for (give, lift) in [("drain", "undrain"), ("disable", "enable")] {
-            order(&desk, &agent, &format!("{give} {words}"));
-            assert_eq!(out(&desk, &agent), meant, "{give} {words}");
-            order(&desk, &agent, &format!("{lift} {words}"));
-            assert_eq!(out(&desk, &agent), "", "{lift} {words}");
-        }
-    }
-    for (words, hint) in
-        [(&["a", "e-9"][..], "e-9"), (&["web/b"], "web/b"), (&["--zone", "lonn"], "--zone lon")]
-    {
-        assert!(desk.fails(&agent, &[&["drain"], words].concat(), 1).contains(hint), "{words:?}");
-        assert_eq!(out(&desk, &agent), "", "a refused order changes nothing");
-    }
-}
-
-#[tokio::test]
 async fn orders_on_both_sides_of_a_cut_all_take_effect() {
     let desk = Desk::new();
     let one = persisting(&desk, "lb-1").await;
@@ -88,35 +58,6 @@ async fn orders_on_both_sides_of_a_cut_all_take_effect() {
             })
         })
         .await;
-    }
-}
-
-#[tokio::test]
-async fn each_order_and_its_end_is_one_line_at_every_agent() {
-    let desk = Desk::new();
-    let agents = desk.three().await;
-    for (line, logged) in [
-        ("backends add web-1 10.0.0.1:80 --pool web", "backends add web-1 10.0.0.1:80 --pool web"),
-        ("weight web-1 50", "weight web-1 50"),
-        ("drain web-1 --why kernel", "drain web-1"),
-        ("undrain web-1", "undrain web-1"),
-        ("disable web-1 --why disk", "disable web-1"),
-        ("enable web-1", "enable web-1"),
-        ("limits set logins login/* 5/min", "limits set logins login/* 5/min"),
-        ("limits remove logins", "limits remove logins"),
-        ("backends remove web-1", "backends remove web-1"),
-    ] {
-        order_as(&desk, &agents[1], "alice", line);
-        let why = line.split_once("--why ").map(|(_, why)| format!(": {why}")).unwrap_or_default();
-        let text = format!("order: {logged}, by alice, at lb-2{why}");
-        for agent in &agents {
-            until(&format!("{} logs `{line}`", agent.name), || {
-                desk.ok(agent, &["events"]).contains(&format!("order: {logged}"))
-            })
-            .await;
-            let log = desk.log(&agent.name);
-            assert_eq!(log.matches(&text).count(), 1, "{text}\n{log}");
-        }
     }
 }
 
@@ -222,4 +163,67 @@ async fn after_a_restart_a_repeated_drain_is_no_news_and_an_order_has_its_own_au
     };
     until("the orders are logged", || orders().len() >= 3).await;
     assert_eq!(orders(), ["a", "b", "c"].map(|name| format!("undrain {name}, by bob, at lb-1")));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_order_names_backends_by_name_pool_address_or_zone() {
+        let desk = Desk::new();
+        let agent = desk.start("lb-1", &[]).await;
+        for (name, place) in [
+            ("a", "10.0.0.1:80 --pool web --zone fra"),
+            ("b", "10.0.0.1:81 --pool api --zone fra"),
+            ("c", "10.0.0.2:80 --pool web --zone lon"),
+            ("d", "10.0.0.3:80 --pool api --zone lon"),
+        ] {
+            order(&desk, &agent, &format!("backends add {name} {place}"));
+        }
+        for (words, meant) in
+            [("a d", "a d"), ("api/b", "b"), ("10.0.0.1:81", "b"), ("10.0.0.1", "a b"), ("--zone lon", "c d")]
+        {
+            for (give, lift) in [("drain", "undrain"), ("disable", "enable")] {
+                order(&desk, &agent, &format!("{give} {words}"));
+                assert_eq!(out(&desk, &agent), meant, "{give} {words}");
+                order(&desk, &agent, &format!("{lift} {words}"));
+                assert_eq!(out(&desk, &agent), "", "{lift} {words}");
+            }
+        }
+        for (words, hint) in
+            [(&["a", "e-9"][..], "e-9"), (&["web/b"], "web/b"), (&["--zone", "lonn"], "--zone lon")]
+        {
+            assert!(desk.fails(&agent, &[&["drain"], words].concat(), 1).contains(hint), "{words:?}");
+            assert_eq!(out(&desk, &agent), "", "a refused order changes nothing");
+        }
+    }
+
+    #[tokio::test]
+    async fn each_order_and_its_end_is_one_line_at_every_agent() {
+        let desk = Desk::new();
+        let agents = desk.three().await;
+        for (line, logged) in [
+            ("backends add web-1 10.0.0.1:80 --pool web", "backends add web-1 10.0.0.1:80 --pool web"),
+            ("weight web-1 50", "weight web-1 50"),
+            ("drain web-1 --why kernel", "drain web-1"),
+            ("undrain web-1", "undrain web-1"),
+            ("disable web-1 --why disk", "disable web-1"),
+            ("enable web-1", "enable web-1"),
+            ("limits set logins login/* 5/min", "limits set logins login/* 5/min"),
+            ("limits remove logins", "limits remove logins"),
+            ("backends remove web-1", "backends remove web-1"),
+        ] {
+            order_as(&desk, &agents[1], "alice", line);
+            let why = line.split_once("--why ").map(|(_, why)| format!(": {why}")).unwrap_or_default();
+            let text = format!("order: {logged}, by alice, at lb-2{why}");
+            for agent in &agents {
+                until(&format!("{} logs `{line}`", agent.name), || {
+                    desk.ok(agent, &["events"]).contains(&format!("order: {logged}"))
+                })
+                .await;
+                let log = desk.log(&agent.name);
+                assert_eq!(log.matches(&text).count(), 1, "{text}\n{log}");
+            }
+        }
+    }
 }

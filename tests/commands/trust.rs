@@ -68,45 +68,6 @@ async fn a_revoked_node_is_refused_whatever_its_certificate_and_the_list_say_of_
 }
 
 #[tokio::test]
-async fn all_lists_of_an_authority_reach_all_nodes_and_close_the_connections_of_whom_they_revoke() {
-    let Some(openssl) = OpenSsl::new() else { return };
-    openssl.issue("root", "root", AUTHORITY);
-    for name in ["a", "b", "x", "y"] {
-        openssl.node(name, "root", "");
-    }
-    let identity = |name: &str| openssl.identity(name, &[], &["root"]);
-    let a = started(config(identity("a"), &[])).await;
-    let mut others = Vec::new();
-    for name in ["b", "x", "y"] {
-        others.push(started(config(identity(name), &[&a])).await);
-    }
-    let b = &others[0];
-    until("all are connected", || ["x", "y"].iter().all(|name| connected(&a, name) && connected(b, name)))
-        .await;
-    // Half of the certificates in each; `openssl` writes all that it knows into one list, so each half has a database.
-    let part = |number: u8| {
-        format!(
-            "authorityKeyIdentifier=keyid:always\nissuingDistributionPoint=critical,@at\n[at]\n\
-             fullname=URI:http://ca.example.com/{number}.crl\nonlyuser=TRUE\n"
-        )
-    };
-    openssl.list("1.crl", "root", &["x"], &part(1));
-    fs::remove_file(openssl.path("root.txt")).unwrap();
-    openssl.list("2.crl", "root", &["y"], &part(2));
-    for list in ["1.crl", "2.crl"] {
-        a.reload_identity(identity("a").with_crl_file(openssl.path(list)).unwrap()).unwrap();
-    }
-    until("neither is connected", || {
-        ["x", "y"].iter().all(|name| !connected(&a, name) && !connected(b, name))
-    })
-    .await;
-    for name in ["x", "y"] {
-        assert!(!is_let_in(identity(name), b).await, "{name} at the node that was given no list");
-    }
-    assert!(connected(&a, "b"));
-}
-
-#[tokio::test]
 async fn the_list_of_another_issuing_authority_reaches_those_who_know_only_the_root() {
     let Some(openssl) = OpenSsl::new() else { return };
     openssl.issue("root", "root", AUTHORITY);
@@ -291,4 +252,49 @@ fn a_list_with_unsupported_signature_parameters_is_refused_not_ignored() {
     load("digest").unwrap();
     let error = load("max").unwrap_err().to_string();
     assert!(error.contains("it is signed with RSA-PSS"), "{error}");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn all_lists_of_an_authority_reach_all_nodes_and_close_the_connections_of_whom_they_revoke() {
+        let Some(openssl) = OpenSsl::new() else { return };
+        openssl.issue("root", "root", AUTHORITY);
+        for name in ["a", "b", "x", "y"] {
+            openssl.node(name, "root", "");
+        }
+        let identity = |name: &str| openssl.identity(name, &[], &["root"]);
+        let a = started(config(identity("a"), &[])).await;
+        let mut others = Vec::new();
+        for name in ["b", "x", "y"] {
+            others.push(started(config(identity(name), &[&a])).await);
+        }
+        let b = &others[0];
+        until("all are connected", || {
+            ["x", "y"].iter().all(|name| connected(&a, name) && connected(b, name))
+        })
+        .await;
+        // Half of the certificates in each; `openssl` writes all that it knows into one list, so each half has a database.
+        let part = |number: u8| {
+            format!(
+                "authorityKeyIdentifier=keyid:always\nissuingDistributionPoint=critical,@at\n[at]\n\
+                 fullname=URI:http://ca.example.com/{number}.crl\nonlyuser=TRUE\n"
+            )
+        };
+        openssl.list("1.crl", "root", &["x"], &part(1));
+        fs::remove_file(openssl.path("root.txt")).unwrap();
+        openssl.list("2.crl", "root", &["y"], &part(2));
+        for list in ["1.crl", "2.crl"] {
+            a.reload_identity(identity("a").with_crl_file(openssl.path(list)).unwrap()).unwrap();
+        }
+        until("neither is connected", || {
+            ["x", "y"].iter().all(|name| !connected(&a, name) && !connected(b, name))
+        })
+        .await;
+        for name in ["x", "y"] {
+            assert!(!is_let_in(identity(name), b).await, "{name} at the node that was given no list");
+        }
+        assert!(connected(&a, "b"));
+    }
 }

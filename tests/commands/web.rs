@@ -233,39 +233,6 @@ fn accepted_at(site: SocketAddr) -> Option<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_stalled_stream_is_disconnected() {
-    let desk = Desk::new();
-    let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
-    let site = address_of(&desk, "live view").await;
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket.set_recv_buffer_size(4_096).unwrap();
-    socket.connect(&site.into()).unwrap();
-    let mut stream = TcpStream::from(socket);
-    stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
-    if !Path::new("/proc/net/tcp").exists() {
-        return skip("only Linux's /proc shows whether the agent has closed its end");
-    }
-    // A reading of /proc/net/tcp may miss or repeat rows while other sockets come and go, so it only finds the socket.
-    let mut link = None;
-    until("the agent has accepted the connection", || {
-        link = accepted_at(site);
-        link.is_some()
-    })
-    .await;
-    let is_open = || {
-        let files = fs::read_dir(format!("/proc/{}/fd", agent.process.id())).unwrap();
-        files.flatten().any(|file| fs::read_link(file.path()).ok() == link)
-    };
-    let key = "\u{1}".repeat(500); // long once it is written down
-    let output = (0..5_000)
-        .take_while(|_| is_open())
-        .inspect(|_| _ = desk.ok(&agent, &["set", "orders", &key, "x"]))
-        .count();
-    assert!((50..5_000).contains(&output), "let go after {output} changes");
-    assert_eq!(status(&get(site, "/")), "200");
-}
-
-#[tokio::test]
 async fn a_port_that_is_taken_keeps_no_node_from_serving_and_is_waited_for() {
     let other = TcpListener::bind(reserved_port()).unwrap();
     let port = other.local_addr().unwrap().port().to_string();
@@ -302,4 +269,41 @@ async fn a_scrape_during_the_end_of_the_agent_is_whole_or_not_begun() {
         scrape(stream);
     }
     assert_eq!(agent.ended().await, Some(0));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stalled_stream_is_disconnected() {
+        let desk = Desk::new();
+        let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
+        let site = address_of(&desk, "live view").await;
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket.set_recv_buffer_size(4_096).unwrap();
+        socket.connect(&site.into()).unwrap();
+        let mut stream = TcpStream::from(socket);
+        stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
+        if !Path::new("/proc/net/tcp").exists() {
+            return skip("only Linux's /proc shows whether the agent has closed its end");
+        }
+        // A reading of /proc/net/tcp may miss or repeat rows while other sockets come and go, so it only finds the socket.
+        let mut link = None;
+        until("the agent has accepted the connection", || {
+            link = accepted_at(site);
+            link.is_some()
+        })
+        .await;
+        let is_open = || {
+            let files = fs::read_dir(format!("/proc/{}/fd", agent.process.id())).unwrap();
+            files.flatten().any(|file| fs::read_link(file.path()).ok() == link)
+        };
+        let key = "\u{1}".repeat(500); // long once it is written down
+        let output = (0..5_000)
+            .take_while(|_| is_open())
+            .inspect(|_| _ = desk.ok(&agent, &["set", "orders", &key, "x"]))
+            .count();
+        assert!((50..5_000).contains(&output), "let go after {output} changes");
+        assert_eq!(status(&get(site, "/")), "200");
+    }
 }

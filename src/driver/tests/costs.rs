@@ -9,24 +9,28 @@ use crate::{testing::TestCluster, util::clock};
 const NODES: usize = 16;
 const UPDATES: usize = 100;
 
-#[tokio::test(start_paused = true)]
-async fn an_update_costs_each_node_under_five_packets() {
-    clock::let_wall_follow_tokio();
-    let nodes = TestCluster::start(NODES).await.unwrap();
-    sleep(Duration::from_secs(20)).await;
-    let before = packets_sent(&nodes);
-    for update in 0..UPDATES {
-        nodes[update % NODES].broadcast("updates", update.to_string(), &update).unwrap();
-        sleep(Duration::from_millis(100)).await;
-    }
-    let packets = packets_sent(&nodes) - before;
-    let deliveries = (NODES * UPDATES) as u64;
-    println!("{packets} packets for {deliveries} deliveries");
-    assert!(nodes.iter().all(|node| node.stats().gossip.counters.records_held == UPDATES as u64));
-    assert!(packets < 5 * deliveries);
-}
-
 fn packets_sent(nodes: &TestCluster) -> u64 {
     let pairs = nodes.iter().flat_map(|node| nodes.iter().map(|peer| node.explain(&peer.node_id())));
     pairs.filter_map(|explained| Some(explained?.connection?.packets_sent)).sum()
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_update_costs_each_node_under_five_packets() {
+        clock::let_wall_follow_tokio();
+        let nodes = TestCluster::start(NODES).await.unwrap();
+        sleep(Duration::from_secs(20)).await;
+        let before = packets_sent(&nodes);
+        for update in 0..UPDATES {
+            nodes[update % NODES].broadcast("updates", update.to_string(), &update).unwrap();
+            sleep(Duration::from_millis(100)).await;
+        }
+        let packets = packets_sent(&nodes) - before;
+        let deliveries = (NODES * UPDATES) as u64;
+        println!("{packets} packets for {deliveries} deliveries");
+        assert!(nodes.iter().all(|node| node.stats().gossip.counters.records_held == UPDATES as u64));
+        assert!(packets < 5 * deliveries);
+    }
 }

@@ -87,18 +87,6 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_gets_a_turn_after_each_frame_of_a_sync() {
-    let world = world(Weather::default());
-    let writer = world.node(1).await;
-    writer.broadcast_many_flushed(records(&writer, 20_000), LIMIT).await.unwrap();
-    let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
-    let lag = greatest_lag(&joiner, 20_000);
-    joiner.start().await.unwrap();
-    let lag = lag.await.unwrap();
-    assert!(lag <= 1_024, "{lag}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_watch_gets_turns_during_a_flushed_batch() {
     let world = world(Weather::default());
     let writer = world.node(1).await;
@@ -129,4 +117,20 @@ async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
     assert!(matches!(writer.broadcast_many(batch.clone()), Err(Error::TooManyTypes { .. })));
     assert!(matches!(writer.broadcast_many_flushed(batch, LIMIT).await, Err(Error::TooManyTypes { .. })));
     assert_eq!(stored(&writer), 0);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_gets_a_turn_after_each_frame_of_a_sync() {
+        let world = world(Weather::default());
+        let writer = world.node(1).await;
+        writer.broadcast_many_flushed(records(&writer, 20_000), LIMIT).await.unwrap();
+        let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
+        let lag = greatest_lag(&joiner, 20_000);
+        joiner.start().await.unwrap();
+        let lag = lag.await.unwrap();
+        assert!(lag <= 1_024, "{lag}");
+    }
 }

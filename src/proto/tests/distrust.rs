@@ -66,43 +66,6 @@ fn a_peer_that_remembers_an_epoch_at_the_bound_is_not_followed() {
 }
 
 #[test]
-fn repeated_reports_raise_the_epoch_with_a_growing_back_off() {
-    type Drive<'a> = &'a dyn Fn(&mut Protocol, &mut Protocol, u64, u64);
-    let news = |epoch| {
-        let state_type = (&StateType::DRAIN).into();
-        let dots = vec![Dots { state_type, source: id("b"), epoch, ranges: vec![(1, 9)] }];
-        message(kind::NEWS, &DotList { dots })
-    };
-    let by_news: Drive<'_> = &|_, b, epoch, ms| b.handle_message(&id("a"), &news(epoch), at(ms));
-    let by_hello: Drive<'_> = &|a, b, epoch, ms| {
-        let mut introduction = a.introduction(Some(&id("b")));
-        introduction.your_epoch = epoch + 1;
-        let (address, rtt) = (a.local_node().address, Duration::from_millis(1));
-        b.handle_connected(&id("a"), &introduction, Some(address), rtt, at(ms));
-    };
-    for drive in [by_news, by_hello] {
-        let (mut a, mut b) = (core("a"), core("b"));
-        connect(&mut a, &mut b, at(0));
-        let mut begun = Vec::new();
-        for ms in (0..400_000).step_by(100) {
-            let epoch = b.local_node().epoch;
-            drive(&mut a, &mut b, epoch, ms);
-            b.handle_timeout(at(ms));
-            drain(&mut b);
-            if b.local_node().epoch > epoch {
-                begun.push(ms / 1_000);
-            }
-        }
-        assert!(begun.len() <= 18 && begun[..4] == [0, 1, 3, 7], "{begun:?}");
-        // The remembered epoch is still exceeded, only later.
-        let epoch = b.local_node().epoch;
-        by_hello(&mut a, &mut b, epoch, 400_000);
-        (400_000..440_000).step_by(500).for_each(|ms| b.handle_timeout(at(ms)));
-        assert!(b.local_node().epoch > epoch + 1);
-    }
-}
-
-#[test]
 fn an_epoch_is_never_begun_twice() {
     let mut b = core("b");
     let epoch = b.local_node().epoch;
@@ -452,5 +415,42 @@ mod slow {
         }
         assert_eq!(told.first().map(String::as_str), Some("zz"), "{told:?}");
         assert!(told.len() < 200, "all fitted: nothing was shown");
+    }
+
+    #[test]
+    fn repeated_reports_raise_the_epoch_with_a_growing_back_off() {
+        type Drive<'a> = &'a dyn Fn(&mut Protocol, &mut Protocol, u64, u64);
+        let news = |epoch| {
+            let state_type = (&StateType::DRAIN).into();
+            let dots = vec![Dots { state_type, source: id("b"), epoch, ranges: vec![(1, 9)] }];
+            message(kind::NEWS, &DotList { dots })
+        };
+        let by_news: Drive<'_> = &|_, b, epoch, ms| b.handle_message(&id("a"), &news(epoch), at(ms));
+        let by_hello: Drive<'_> = &|a, b, epoch, ms| {
+            let mut introduction = a.introduction(Some(&id("b")));
+            introduction.your_epoch = epoch + 1;
+            let (address, rtt) = (a.local_node().address, Duration::from_millis(1));
+            b.handle_connected(&id("a"), &introduction, Some(address), rtt, at(ms));
+        };
+        for drive in [by_news, by_hello] {
+            let (mut a, mut b) = (core("a"), core("b"));
+            connect(&mut a, &mut b, at(0));
+            let mut begun = Vec::new();
+            for ms in (0..400_000).step_by(100) {
+                let epoch = b.local_node().epoch;
+                drive(&mut a, &mut b, epoch, ms);
+                b.handle_timeout(at(ms));
+                drain(&mut b);
+                if b.local_node().epoch > epoch {
+                    begun.push(ms / 1_000);
+                }
+            }
+            assert!(begun.len() <= 18 && begun[..4] == [0, 1, 3, 7], "{begun:?}");
+            // The remembered epoch is still exceeded, only later.
+            let epoch = b.local_node().epoch;
+            by_hello(&mut a, &mut b, epoch, 400_000);
+            (400_000..440_000).step_by(500).for_each(|ms| b.handle_timeout(at(ms)));
+            assert!(b.local_node().epoch > epoch + 1);
+        }
     }
 }

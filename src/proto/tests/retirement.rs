@@ -88,39 +88,6 @@ impl Lockstep {
 }
 
 #[test]
-fn a_deletion_reaches_a_node_that_was_away_while_the_deleting_epoch_came_and_went() {
-    for of in [routes(), StateType::per_node("weights")] {
-        for has_restarted in [false, true] {
-            let mut cluster = cluster(3);
-            cluster.rejoin(1, 0);
-            cluster.write(1, &of, "alone in its epoch", Some(1));
-            cluster.agree(&[0, 1, 2]);
-            cluster.rejoin(1, 0);
-            cluster.write(1, &of, "deleted", Some(1));
-            cluster.write(1, &of, "kept", Some(1));
-            cluster.agree(&[0, 1, 2]);
-            cluster.part(&[0, 1], &[2]);
-            cluster.write(2, &of, "unsent", Some(1));
-            for key in ["deleted", "alone in its epoch", "x", "y", "z"] {
-                cluster.live(9, &[&[0, 1]]);
-                cluster.rejoin(1, 0);
-                cluster.write(1, &of, key, Some(2));
-                cluster.write(1, &of, key, None);
-                cluster.agree(&[0, 1]);
-            }
-            cluster.rejoin(1, 0);
-            cluster.live(3, &[&[0, 1]]);
-            assert_eq!(cluster.entries(0), 3, "the two that the absent node knows, and a sentinel");
-            if has_restarted {
-                cluster.restart_from_file(2);
-            }
-            cluster.reunite();
-            cluster.assert_keys(&of, &["kept", "unsent"]);
-        }
-    }
-}
-
-#[test]
 fn a_sentinel_has_a_floor_only_if_a_tombstone_was_collected() {
     for has_deleted in [false, true] {
         let mut cluster = cluster(2);
@@ -358,5 +325,38 @@ mod slow {
     fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
         let config = ProptestConfig::with_cases(if cases::all() { 200 } else { 2 });
         proptest!(config, |(per_node: bool, steps in steps())| follows_the_model(per_node, steps));
+    }
+
+    #[test]
+    fn a_deletion_reaches_a_node_that_was_away_while_the_deleting_epoch_came_and_went() {
+        for of in [routes(), StateType::per_node("weights")] {
+            for has_restarted in [false, true] {
+                let mut cluster = cluster(3);
+                cluster.rejoin(1, 0);
+                cluster.write(1, &of, "alone in its epoch", Some(1));
+                cluster.agree(&[0, 1, 2]);
+                cluster.rejoin(1, 0);
+                cluster.write(1, &of, "deleted", Some(1));
+                cluster.write(1, &of, "kept", Some(1));
+                cluster.agree(&[0, 1, 2]);
+                cluster.part(&[0, 1], &[2]);
+                cluster.write(2, &of, "unsent", Some(1));
+                for key in ["deleted", "alone in its epoch", "x", "y", "z"] {
+                    cluster.live(9, &[&[0, 1]]);
+                    cluster.rejoin(1, 0);
+                    cluster.write(1, &of, key, Some(2));
+                    cluster.write(1, &of, key, None);
+                    cluster.agree(&[0, 1]);
+                }
+                cluster.rejoin(1, 0);
+                cluster.live(3, &[&[0, 1]]);
+                assert_eq!(cluster.entries(0), 3, "the two that the absent node knows, and a sentinel");
+                if has_restarted {
+                    cluster.restart_from_file(2);
+                }
+                cluster.reunite();
+                cluster.assert_keys(&of, &["kept", "unsent"]);
+            }
+        }
     }
 }

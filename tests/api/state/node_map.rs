@@ -50,28 +50,32 @@ async fn a_restart_that_no_peer_takes_for_a_death_ends_the_entries() {
     nodes.until("the same value counts again", |_| hosts(&maps[0]) == ["n1"]).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn leases_are_renewed_unseen_and_end_with_their_run_also_on_a_node_without_the_map() {
-    let short_leases = |_, mut config: Config| {
-        config.dead_node_reclaim = secs(60);
-        config
-    };
-    let mut nodes = TestCluster::start_with(3, short_leases).await.unwrap();
-    let of = StateType::per_node("online");
-    let writer = nodes[2].node_map("online").unwrap();
-    writer.insert("alice", &1).unwrap();
-    writer.insert("brief", &1).unwrap();
-    writer.insert_with("brief", &1, lasting(1)).unwrap();
-    writer.insert("removed", &1).unwrap();
-    nodes[2].remove(&of, "removed").unwrap();
-    drop(writer);
-    sleep(secs(5)).await;
-    let mut changes = nodes[1].node_map::<u32>("online").unwrap().changes();
-    assert_eq!(ready(&mut changes).len(), 1);
-    sleep(secs(150)).await;
-    assert_eq!((ready(&mut changes).len(), nodes[0].states(&of).len()), (0, 1));
-    nodes.crash(2);
-    nodes.restart(2).await.unwrap();
-    sleep(secs(61)).await;
-    assert!(nodes.iter().all(|node| node.states(&of).is_empty()));
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn leases_are_renewed_unseen_and_end_with_their_run_also_on_a_node_without_the_map() {
+        let short_leases = |_, mut config: Config| {
+            config.dead_node_reclaim = secs(60);
+            config
+        };
+        let mut nodes = TestCluster::start_with(3, short_leases).await.unwrap();
+        let of = StateType::per_node("online");
+        let writer = nodes[2].node_map("online").unwrap();
+        writer.insert("alice", &1).unwrap();
+        writer.insert("brief", &1).unwrap();
+        writer.insert_with("brief", &1, lasting(1)).unwrap();
+        writer.insert("removed", &1).unwrap();
+        nodes[2].remove(&of, "removed").unwrap();
+        drop(writer);
+        sleep(secs(5)).await;
+        let mut changes = nodes[1].node_map::<u32>("online").unwrap().changes();
+        assert_eq!(ready(&mut changes).len(), 1);
+        sleep(secs(150)).await;
+        assert_eq!((ready(&mut changes).len(), nodes[0].states(&of).len()), (0, 1));
+        nodes.crash(2);
+        nodes.restart(2).await.unwrap();
+        sleep(secs(61)).await;
+        assert!(nodes.iter().all(|node| node.states(&of).is_empty()));
+    }
 }

@@ -50,28 +50,6 @@ async fn a_slow_watcher_has_had_every_removal_when_it_learns_that_it_has_lagged(
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_with_no_time_to_live_are_sent_and_expire() {
-    for sign in [Sign::Claims, Sign::All] {
-        let configure = |_, mut config: Config| {
-            config.sign = sign;
-            config
-        };
-        let nodes = TestCluster::start_with(3, configure).await.unwrap();
-        let mut watch = nodes[1].watch(&"purges".into());
-        for page in 0..400 {
-            nodes[0].write("purges", page.to_string(), &page, lasting(0)).unwrap();
-        }
-        nodes[0].broadcast("purges", "399", "kept").unwrap();
-        sleep(secs(30)).await;
-        assert_eq!(puts(&ready(&mut watch)), 400, "{sign:?}");
-        for node in nodes.iter() {
-            assert_eq!(node.states(&"purges".into()).len(), 1);
-            assert_eq!(node.stats().gossip.counters.records_forged, 0);
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_plain_name_that_misses_a_per_node_type_fails_or_is_logged() {
     let (lines, _kept) = Lines::keep_at(tracing::Level::WARN);
     let nodes = TestCluster::start(1).await.unwrap();
@@ -87,4 +65,30 @@ async fn a_plain_name_that_misses_a_per_node_type_fails_or_is_logged() {
     assert_eq!(lines.with(&["records are all of the other kind"]).len(), 4);
     // A program may use one name for both kinds.
     assert_eq!(node.remove("write", "alice").unwrap(), None);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn records_with_no_time_to_live_are_sent_and_expire() {
+        for sign in [Sign::Claims, Sign::All] {
+            let configure = |_, mut config: Config| {
+                config.sign = sign;
+                config
+            };
+            let nodes = TestCluster::start_with(3, configure).await.unwrap();
+            let mut watch = nodes[1].watch(&"purges".into());
+            for page in 0..400 {
+                nodes[0].write("purges", page.to_string(), &page, lasting(0)).unwrap();
+            }
+            nodes[0].broadcast("purges", "399", "kept").unwrap();
+            sleep(secs(30)).await;
+            assert_eq!(puts(&ready(&mut watch)), 400, "{sign:?}");
+            for node in nodes.iter() {
+                assert_eq!(node.states(&"purges".into()).len(), 1);
+                assert_eq!(node.stats().gossip.counters.records_forged, 0);
+            }
+        }
+    }
 }

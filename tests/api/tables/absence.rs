@@ -53,22 +53,6 @@ async fn after_the_death_of_most(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_goes_on_where_its_packets_come_though_nobody_knows_yet_who_is_dead() -> Result<(), Error>
-{
-    let mut fleet = TestCluster::start(3).await?;
-    let flows = attached(&fleet, Conntrack::attach);
-    (0..100).for_each(|number| _ = flows[2].insert(client(number), Flow::new(None)));
-    fleet.until("all know", |_| flows[0].all().len() == 100).await;
-    fleet.crash(1);
-    fleet.crash(2);
-    let dead = fleet[2].node_id();
-    fleet.until("suspected", |nodes| nodes[0].is_suspected(&dead)).await;
-    assert!((0..100).all(|number| flows[0].seen(&client(number), 1, 1_000)));
-    assert_eq!(flows[0].stats().own, 100);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn the_end_of_an_isolation_is_an_event_and_every_change_of_who_counts_reaches_the_tables()
 -> Result<(), Error> {
     let mut fleet = TestCluster::start(3).await?;
@@ -218,6 +202,22 @@ mod slow {
             heard += 1;
         }
         assert!(heard >= 3_000);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_goes_on_where_its_packets_come_though_nobody_knows_yet_who_is_dead()
+    -> Result<(), Error> {
+        let mut fleet = TestCluster::start(3).await?;
+        let flows = attached(&fleet, Conntrack::attach);
+        (0..100).for_each(|number| _ = flows[2].insert(client(number), Flow::new(None)));
+        fleet.until("all know", |_| flows[0].all().len() == 100).await;
+        fleet.crash(1);
+        fleet.crash(2);
+        let dead = fleet[2].node_id();
+        fleet.until("suspected", |nodes| nodes[0].is_suspected(&dead)).await;
+        assert!((0..100).all(|number| flows[0].seen(&client(number), 1, 1_000)));
+        assert_eq!(flows[0].stats().own, 100);
         Ok(())
     }
 }

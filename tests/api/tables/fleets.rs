@@ -75,28 +75,6 @@ async fn a_drain_waits_a_minute_for_a_program_that_leaves_with_a_request_open() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_waits_a_minute_for_connections_that_outlast_a_leave() -> Result<(), Error> {
-    for comes_back in [true, false] {
-        let nodes = TestCluster::start(3).await?;
-        let fleets = attached(&nodes, Fleet::attach);
-        let haproxy = fleets[2].balancer("haproxy");
-        tells(&haproxy, [("web-1".into(), 2)]);
-        fleets[0].drains().start("web-1", order())?;
-        nodes.until("it waits", |_| fleets[0].drains().status("web-1").open == 2).await;
-        nodes[2].stop().await?;
-        sleep(secs(55)).await;
-        assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[2].node_id()].into());
-        if comes_back {
-            nodes[2].start().await?;
-            assert!(fleets[0].drains().wait_drained("web-1", secs(20)).await.is_err(), "it still has them");
-            tells(&haproxy, [("web-1".into(), 0)]);
-        }
-        fleets[0].drains().wait_drained("web-1", secs(10)).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn nobody_waits_for_a_balancer_that_does_not_have_the_backend() -> Result<(), Error> {
     let nodes = TestCluster::start(4).await?;
     let fleets = attached(&nodes, Fleet::attach);
@@ -161,6 +139,31 @@ mod slow {
             tells(balancer, names().map(|name| (name, 0)));
         }
         nodes.until("all are drained", |_| names().all(|name| is_drained(&fleets[2], &name))).await;
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_a_minute_for_connections_that_outlast_a_leave() -> Result<(), Error> {
+        for comes_back in [true, false] {
+            let nodes = TestCluster::start(3).await?;
+            let fleets = attached(&nodes, Fleet::attach);
+            let haproxy = fleets[2].balancer("haproxy");
+            tells(&haproxy, [("web-1".into(), 2)]);
+            fleets[0].drains().start("web-1", order())?;
+            nodes.until("it waits", |_| fleets[0].drains().status("web-1").open == 2).await;
+            nodes[2].stop().await?;
+            sleep(secs(55)).await;
+            assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[2].node_id()].into());
+            if comes_back {
+                nodes[2].start().await?;
+                assert!(
+                    fleets[0].drains().wait_drained("web-1", secs(20)).await.is_err(),
+                    "it still has them"
+                );
+                tells(&haproxy, [("web-1".into(), 0)]);
+            }
+            fleets[0].drains().wait_drained("web-1", secs(10)).await?;
+        }
         Ok(())
     }
 }

@@ -75,26 +75,6 @@ async fn a_held_drain_names_its_holder_and_ends_once_there_is_room() -> Result<(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_checker_with_a_broken_route_does_not_decide_alone_when_its_partner_stops() -> Result<(), Error> {
-    let nodes = TestCluster::start(3).await?;
-    let tables = attached(&nodes, HealthTable::attach);
-    let names: Vec<_> = (0..24).map(|number| format!("web-{number}")).collect();
-    let names: Vec<_> = names.iter().map(String::as_str).collect();
-    for round in 0..8 {
-        check(tables.iter().enumerate(), &names, |at, _| at != 0 || round < 2).await;
-    }
-    nodes[1].stop().await?;
-    for _ in 0..80 {
-        // The broken checker is first, so that the third node cannot have taken over yet.
-        for at in [0, 2] {
-            assert!(names.iter().all(|name| tables[0].is_usable(name) && tables[2].is_usable(name)));
-            check([(at, &tables[at])].into_iter(), &names, |at, _| at != 0).await;
-        }
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn reports_on_different_services_of_one_name_give_no_verdict() -> Result<(), Error> {
     let nodes = TestCluster::start(2).await?;
     let tables = attached(&nodes, HealthTable::attach);
@@ -106,4 +86,29 @@ async fn reports_on_different_services_of_one_name_give_no_verdict() -> Result<(
     nodes.until("both have arrived", |_| tables[0].status("srv1").opinions.len() == 2).await;
     assert!(tables[0].is_usable("srv1"));
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_checker_with_a_broken_route_does_not_decide_alone_when_its_partner_stops() -> Result<(), Error>
+    {
+        let nodes = TestCluster::start(3).await?;
+        let tables = attached(&nodes, HealthTable::attach);
+        let names: Vec<_> = (0..24).map(|number| format!("web-{number}")).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
+        for round in 0..8 {
+            check(tables.iter().enumerate(), &names, |at, _| at != 0 || round < 2).await;
+        }
+        nodes[1].stop().await?;
+        for _ in 0..80 {
+            // The broken checker is first, so that the third node cannot have taken over yet.
+            for at in [0, 2] {
+                assert!(names.iter().all(|name| tables[0].is_usable(name) && tables[2].is_usable(name)));
+                check([(at, &tables[at])].into_iter(), &names, |at, _| at != 0).await;
+            }
+        }
+        Ok(())
+    }
 }

@@ -9,49 +9,6 @@ use tokio::time::sleep;
 
 use super::{attached, order, secs};
 
-#[tokio::test(start_paused = true)]
-async fn a_backend_that_a_balancer_has_no_more_is_left_to_the_others() -> Result<(), Error> {
-    let fleet = TestCluster::start(3).await?;
-    let health = attached(&fleet, HealthTable::attach);
-    super::check(&health.iter().collect::<Vec<_>>(), "web-1", &Health::healthy(), 3).await;
-    // Those that checked it do not have it any more. Then it dies.
-    let rest: Vec<_> = health.iter().filter(|table| !table.assigned("web-1")).collect();
-    assert_eq!(rest.len(), 1);
-    super::check(&rest, "web-1", &Health::unhealthy("connection refused"), 20).await;
-    assert!(!rest[0].is_usable("web-1"));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn failed_checks_in_one_zone_do_not_affect_another() -> Result<(), Error> {
-    let zone = |at: usize| if at < 2 { "a" } else { "b" };
-    let fleet = TestCluster::start_with(4, |at, mut config| {
-        config.zone = Some(zone(at).into());
-        config
-    })
-    .await?;
-    let (health, circuits) =
-        (attached(&fleet, HealthTable::attach), attached(&fleet, CircuitBreakers::attach));
-    for _ in 0..3 {
-        for backend in 0..200 {
-            let name = format!("web-{backend}");
-            for (at, table) in health.iter().enumerate().filter(|(_, table)| table.should_check(&name)) {
-                let found = if zone(at) == "a" { Health::healthy() } else { Health::unhealthy("no route") };
-                table.report(&name, found)?;
-            }
-        }
-        sleep(secs(2)).await;
-    }
-    let usable =
-        |at: usize| (0..200).filter(|backend| health[at].is_usable(format!("web-{backend}"))).count();
-    assert_eq!([0, 1, 2, 3].map(usable), [200, 200, 0, 0]);
-    circuits[2].open("web-1", 1.0, secs(60))?;
-    fleet.until("its zone knows", |_| circuits[3].state("web-1") == CircuitState::Open).await;
-    sleep(secs(1)).await;
-    assert!(circuits[..2].iter().all(|table| table.state("web-1") == CircuitState::Closed));
-    Ok(())
-}
-
 mod slow {
     use super::*;
 
@@ -90,6 +47,50 @@ mod slow {
         assert_eq!(drains[0].status("new-1").state, DrainState::Draining);
         drains[1].complete("new-1")?;
         drains[0].wait_drained("new-1", secs(5)).await?;
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backend_that_a_balancer_has_no_more_is_left_to_the_others() -> Result<(), Error> {
+        let fleet = TestCluster::start(3).await?;
+        let health = attached(&fleet, HealthTable::attach);
+        super::super::check(&health.iter().collect::<Vec<_>>(), "web-1", &Health::healthy(), 3).await;
+        // Those that checked it do not have it any more. Then it dies.
+        let rest: Vec<_> = health.iter().filter(|table| !table.assigned("web-1")).collect();
+        assert_eq!(rest.len(), 1);
+        super::super::check(&rest, "web-1", &Health::unhealthy("connection refused"), 20).await;
+        assert!(!rest[0].is_usable("web-1"));
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_checks_in_one_zone_do_not_affect_another() -> Result<(), Error> {
+        let zone = |at: usize| if at < 2 { "a" } else { "b" };
+        let fleet = TestCluster::start_with(4, |at, mut config| {
+            config.zone = Some(zone(at).into());
+            config
+        })
+        .await?;
+        let (health, circuits) =
+            (attached(&fleet, HealthTable::attach), attached(&fleet, CircuitBreakers::attach));
+        for _ in 0..3 {
+            for backend in 0..200 {
+                let name = format!("web-{backend}");
+                for (at, table) in health.iter().enumerate().filter(|(_, table)| table.should_check(&name)) {
+                    let found =
+                        if zone(at) == "a" { Health::healthy() } else { Health::unhealthy("no route") };
+                    table.report(&name, found)?;
+                }
+            }
+            sleep(secs(2)).await;
+        }
+        let usable =
+            |at: usize| (0..200).filter(|backend| health[at].is_usable(format!("web-{backend}"))).count();
+        assert_eq!([0, 1, 2, 3].map(usable), [200, 200, 0, 0]);
+        circuits[2].open("web-1", 1.0, secs(60))?;
+        fleet.until("its zone knows", |_| circuits[3].state("web-1") == CircuitState::Open).await;
+        sleep(secs(1)).await;
+        assert!(circuits[..2].iter().all(|table| table.state("web-1") == CircuitState::Closed));
         Ok(())
     }
 }

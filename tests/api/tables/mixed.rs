@@ -13,59 +13,6 @@ use tokio::time::sleep;
 use super::{attached, check, client, order, secs};
 
 #[tokio::test(start_paused = true)]
-async fn each_zone_judges_a_backend_that_only_some_of_its_balancers_have() -> Result<(), Error> {
-    let fleet = TestCluster::start_with(5, |at, mut config| {
-        config.zone = Some(if at < 3 { "a" } else { "b" }.into());
-        config
-    })
-    .await?;
-    let health = attached(&fleet, HealthTable::attach);
-    let names: Vec<_> = (0..60).map(|backend| format!("new-{backend}")).collect();
-    for _ in 0..12 {
-        for name in &names {
-            // n2 of zone a finds them down, n4 of zone b up.
-            for (at, found) in [(2, Health::unhealthy("no route")), (4, Health::healthy())] {
-                if health[at].should_check(name) {
-                    health[at].report(name, found)?;
-                }
-            }
-        }
-        sleep(secs(2)).await;
-    }
-    let usable = |table: &HealthTable| names.iter().filter(|name| table.is_usable(name)).count();
-    assert_eq!(health.iter().map(usable).collect::<Vec<_>>(), [0, 0, 0, 60, 60]);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_drain_goes_on_without_a_dead_balancer_once_it_is_forgotten() -> Result<(), Error> {
-    let mut fleet = TestCluster::start(4).await?;
-    let drains = attached(&fleet, Drains::attach);
-    drains[3].start("web-1", order())?; // the order was given through the one that dies
-    fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
-    drains[3].progress("web-1", 5)?;
-    drains[1].progress("web-1", 2)?;
-    drains[0].complete("web-1")?;
-    drains[2].complete("web-1")?;
-    fleet.until("known", |_| drains[0].status("web-1").open == 7).await;
-    let dead = fleet[3].node_id();
-    fleet.crash(3);
-    fleet.until("dead", |nodes| nodes[..3].iter().all(|node| node.is_dead(&dead))).await;
-    let waits_for = || drains[0].status("web-1").waiting_for.into_iter().collect::<Vec<_>>();
-    assert_eq!(waits_for(), [NodeId::new("n1")?, dead.clone()]);
-    fleet[2].forget(&dead)?;
-    fleet.until("it is not waited for", |_| waits_for() == [NodeId::new("n1").unwrap()]).await;
-    sleep(secs(120)).await;
-    assert_eq!(
-        (drains[2].status("web-1").state, drains[2].is_active("web-1")),
-        (DrainState::Draining, false)
-    );
-    drains[1].complete("web-1")?;
-    drains[0].wait_drained("web-1", secs(5)).await?;
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_balancer_that_restarts_in_place_is_waited_for_with_the_connections_that_it_still_has()
 -> Result<(), Error> {
     let fleet = TestCluster::start(3).await?;
@@ -257,6 +204,59 @@ mod slow {
             let view = flows[0].lookup(&client(70)).unwrap();
             assert!(view.is_own && !view.is_orphaned);
         }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_goes_on_without_a_dead_balancer_once_it_is_forgotten() -> Result<(), Error> {
+        let mut fleet = TestCluster::start(4).await?;
+        let drains = attached(&fleet, Drains::attach);
+        drains[3].start("web-1", order())?; // the order was given through the one that dies
+        fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
+        drains[3].progress("web-1", 5)?;
+        drains[1].progress("web-1", 2)?;
+        drains[0].complete("web-1")?;
+        drains[2].complete("web-1")?;
+        fleet.until("known", |_| drains[0].status("web-1").open == 7).await;
+        let dead = fleet[3].node_id();
+        fleet.crash(3);
+        fleet.until("dead", |nodes| nodes[..3].iter().all(|node| node.is_dead(&dead))).await;
+        let waits_for = || drains[0].status("web-1").waiting_for.into_iter().collect::<Vec<_>>();
+        assert_eq!(waits_for(), [NodeId::new("n1")?, dead.clone()]);
+        fleet[2].forget(&dead)?;
+        fleet.until("it is not waited for", |_| waits_for() == [NodeId::new("n1").unwrap()]).await;
+        sleep(secs(120)).await;
+        assert_eq!(
+            (drains[2].status("web-1").state, drains[2].is_active("web-1")),
+            (DrainState::Draining, false)
+        );
+        drains[1].complete("web-1")?;
+        drains[0].wait_drained("web-1", secs(5)).await?;
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_zone_judges_a_backend_that_only_some_of_its_balancers_have() -> Result<(), Error> {
+        let fleet = TestCluster::start_with(5, |at, mut config| {
+            config.zone = Some(if at < 3 { "a" } else { "b" }.into());
+            config
+        })
+        .await?;
+        let health = attached(&fleet, HealthTable::attach);
+        let names: Vec<_> = (0..60).map(|backend| format!("new-{backend}")).collect();
+        for _ in 0..12 {
+            for name in &names {
+                // n2 of zone a finds them down, n4 of zone b up.
+                for (at, found) in [(2, Health::unhealthy("no route")), (4, Health::healthy())] {
+                    if health[at].should_check(name) {
+                        health[at].report(name, found)?;
+                    }
+                }
+            }
+            sleep(secs(2)).await;
+        }
+        let usable = |table: &HealthTable| names.iter().filter(|name| table.is_usable(name)).count();
+        assert_eq!(health.iter().map(usable).collect::<Vec<_>>(), [0, 0, 0, 60, 60]);
         Ok(())
     }
 }

@@ -122,23 +122,6 @@ fn a_pick_allocates_nothing() {
     assert_eq!(counted.count_total, 0);
 }
 
-#[test]
-fn listing_a_backend_costs_about_the_same_in_a_pool_of_any_size() {
-    let (_cluster, fleet) = alone(FleetRules::default(), None);
-    let pool = fleet.pool("web");
-    let bytes_for = |numbers: std::ops::Range<u16>| {
-        let listing = || {
-            for number in numbers {
-                set(&fleet, number, |_| {});
-                drop(pool.pick().unwrap());
-            }
-        };
-        allocation_counter::measure(listing).bytes_total
-    };
-    let [first, _, last] = [1..513, 513..4_609, 4_609..5_121].map(bytes_for);
-    assert!(last < first * 2, "{first} bytes, then {last}");
-}
-
 #[tokio::test(start_paused = true)]
 async fn an_empty_pool_says_why() -> Result<(), Error> {
     let mut rules = FleetRules::default();
@@ -157,66 +140,6 @@ async fn an_empty_pool_says_why() -> Result<(), Error> {
     assert!(pool.pick_where(|_, _| false).unwrap_err().to_string().ends_with(why));
     fleet.backends().remove("web-6")?;
     assert_eq!(pool.pick().unwrap_err().down, 1, "its floor is switched off");
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_drain_waits_for_a_pick_and_an_idle_pool_confirms_at_once() -> Result<(), Error> {
-    let (nodes, fleets) = fleets(3).await;
-    list(&fleets[0], 2);
-    let pools = [fleets[1].pool("web"), fleets[2].pool("web")];
-    let _status_page = fleets[2].changes();
-    nodes.until("both have the list", |_| pools.iter().all(|pool| used(pool) == [1, 2])).await;
-    let download = hold(&pools[0], "web-1");
-    set(&fleets[0], 1, |entry| entry.weight = Some(2)); // the pick outlives its entry
-    fleets[0].drains().start("web-1", order())?;
-    sleep(secs(1)).await;
-    assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[1].node_id()].into());
-    assert!(pools.iter().all(|pool| used(pool) == [2]) && fleets[2].try_open("web-1").is_none());
-    sleep(secs(90)).await;
-    assert_eq!(fleets[0].drains().status("web-1").open, 1);
-    drop(download);
-    fleets[0].drains().wait_drained("web-1", Duration::from_millis(500)).await?;
-    fleets[0].drains().cancel("web-1")?;
-    nodes.until("it is back", |_| used(&pools[0]) == [1, 2]).await;
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_request_begins_after_its_drain_has_completed() -> Result<(), Error> {
-    let (_nodes, fleets) = fleets(1).await;
-    let (fleet, pool) = (&fleets[0], fleets[0].pool("web"));
-    list(fleet, 1);
-    let (is_drained, is_over) = (AtomicBool::new(false), AtomicBool::new(false));
-    let send = |open: &dyn Fn() -> Option<Box<dyn Send>>| {
-        while !is_over.load(SeqCst) {
-            let request = open();
-            assert!(request.is_none() || !is_drained.load(SeqCst), "a request is open at a drained backend");
-        }
-    };
-    std::thread::scope(|scope| {
-        let senders = [
-            scope.spawn(|| send(&|| Some(Box::new(pool.pick().ok()?)))),
-            scope.spawn(|| send(&|| Some(Box::new(fleet.try_open("web-1")?)))),
-        ];
-        let has_failed = || senders.iter().any(std::thread::ScopedJoinHandle::is_finished);
-        for _ in 0..300 {
-            fleet.drains().start("web-1", order()).unwrap();
-            let begun = std::time::Instant::now();
-            while fleet.drains().status("web-1").state != DrainState::Drained && !has_failed() {
-                if begun.elapsed() > Duration::from_secs(60) {
-                    is_over.store(true, SeqCst); // the scope waits for the senders
-                    panic!("the drain does not complete");
-                }
-                std::thread::yield_now();
-            }
-            is_drained.store(true, SeqCst);
-            (0..20).for_each(|_| _ = fleet.drains().status("web-1"));
-            is_drained.store(false, SeqCst);
-            fleet.drains().cancel("web-1").unwrap();
-        }
-        is_over.store(true, SeqCst);
-    });
     Ok(())
 }
 
@@ -358,4 +281,88 @@ async fn a_pool_is_not_ready_while_its_seeds_are_silent_and_nothing_is_saved() -
     let late = Fleet::attach(&nodes[0])?.pool("web").wait_ready(secs(120)).await.unwrap_err();
     assert!(late.to_string().contains("seeds answer"), "{late}");
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_for_a_pick_and_an_idle_pool_confirms_at_once() -> Result<(), Error> {
+        let (nodes, fleets) = fleets(3).await;
+        list(&fleets[0], 2);
+        let pools = [fleets[1].pool("web"), fleets[2].pool("web")];
+        let _status_page = fleets[2].changes();
+        nodes.until("both have the list", |_| pools.iter().all(|pool| used(pool) == [1, 2])).await;
+        let download = hold(&pools[0], "web-1");
+        set(&fleets[0], 1, |entry| entry.weight = Some(2)); // the pick outlives its entry
+        fleets[0].drains().start("web-1", order())?;
+        sleep(secs(1)).await;
+        assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[1].node_id()].into());
+        assert!(pools.iter().all(|pool| used(pool) == [2]) && fleets[2].try_open("web-1").is_none());
+        sleep(secs(90)).await;
+        assert_eq!(fleets[0].drains().status("web-1").open, 1);
+        drop(download);
+        fleets[0].drains().wait_drained("web-1", Duration::from_millis(500)).await?;
+        fleets[0].drains().cancel("web-1")?;
+        nodes.until("it is back", |_| used(&pools[0]) == [1, 2]).await;
+        Ok(())
+    }
+
+    #[test]
+    fn listing_a_backend_costs_about_the_same_in_a_pool_of_any_size() {
+        let (_cluster, fleet) = alone(FleetRules::default(), None);
+        let pool = fleet.pool("web");
+        let bytes_for = |numbers: std::ops::Range<u16>| {
+            let listing = || {
+                for number in numbers {
+                    set(&fleet, number, |_| {});
+                    drop(pool.pick().unwrap());
+                }
+            };
+            allocation_counter::measure(listing).bytes_total
+        };
+        let [first, _, last] = [1..513, 513..4_609, 4_609..5_121].map(bytes_for);
+        assert!(last < first * 2, "{first} bytes, then {last}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_request_begins_after_its_drain_has_completed() -> Result<(), Error> {
+        let (_nodes, fleets) = fleets(1).await;
+        let (fleet, pool) = (&fleets[0], fleets[0].pool("web"));
+        list(fleet, 1);
+        let (is_drained, is_over) = (AtomicBool::new(false), AtomicBool::new(false));
+        let send = |open: &dyn Fn() -> Option<Box<dyn Send>>| {
+            while !is_over.load(SeqCst) {
+                let request = open();
+                assert!(
+                    request.is_none() || !is_drained.load(SeqCst),
+                    "a request is open at a drained backend"
+                );
+            }
+        };
+        std::thread::scope(|scope| {
+            let senders = [
+                scope.spawn(|| send(&|| Some(Box::new(pool.pick().ok()?)))),
+                scope.spawn(|| send(&|| Some(Box::new(fleet.try_open("web-1")?)))),
+            ];
+            let has_failed = || senders.iter().any(std::thread::ScopedJoinHandle::is_finished);
+            for _ in 0..300 {
+                fleet.drains().start("web-1", order()).unwrap();
+                let begun = std::time::Instant::now();
+                while fleet.drains().status("web-1").state != DrainState::Drained && !has_failed() {
+                    if begun.elapsed() > Duration::from_secs(60) {
+                        is_over.store(true, SeqCst); // the scope waits for the senders
+                        panic!("the drain does not complete");
+                    }
+                    std::thread::yield_now();
+                }
+                is_drained.store(true, SeqCst);
+                (0..20).for_each(|_| _ = fleet.drains().status("web-1"));
+                is_drained.store(false, SeqCst);
+                fleet.drains().cancel("web-1").unwrap();
+            }
+            is_over.store(true, SeqCst);
+        });
+        Ok(())
+    }
 }

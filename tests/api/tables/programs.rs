@@ -38,41 +38,6 @@ async fn a_check_that_hangs_has_failed() -> Result<(), Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_waits_for_a_program_that_steers_by_the_views_and_for_no_standby() -> Result<(), Error> {
-    let (nodes, fleets) = fleets(7).await;
-    list(&fleets[0], 2);
-    nodes.until("all have the list", |_| fleets.iter().all(|fleet| fleet.entries().len() == 2)).await;
-    let _changes = fleets[1].changes();
-    fleets[2].on_change(|_| {});
-    assert_eq!(fleets[3].all().len(), 2);
-    assert_eq!(fleets[4].view("web-1").state, BackendState::Ready);
-    assert_eq!(fleets[5].view("web-2").state, BackendState::Ready);
-    fleets[0].drains().start("web-1", order())?;
-    assert_eq!(fleets[0].view("web-1").state, BackendState::Draining);
-    sleep(secs(2)).await;
-    assert_eq!(
-        fleets[0].drains().status("web-1").waiting_for,
-        (1..=4).map(|at| nodes[at].node_id()).collect()
-    );
-    for _ in 0..300 {
-        assert_eq!(fleets[4].view("web-1").state, BackendState::Draining, "it keeps asking");
-        sleep(secs(1)).await;
-    }
-    fleets[4].drains().complete("web-1")?;
-    fleets[0].drains().wait_drained("web-1", secs(1)).await.map(drop)
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_program_that_watches_its_own_order_does_not_wait_for_itself_for_ever() -> Result<(), Error> {
-    let (nodes, fleets) = fleets(1).await;
-    assert_eq!(fleets[0].view("web-1").state, BackendState::Ready);
-    fleets[0].drains().start("web-1", order())?;
-    let took = nodes.until("it is drained", |_| fleets[0].view("web-1").state == BackendState::Drained).await;
-    assert!(took < secs(61));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_later_drain_waits_for_a_program_that_left_with_a_request_open() -> Result<(), Error> {
     let (nodes, fleets) = fleets(3).await;
     drop(fleets[1].opened("web-1"));
@@ -85,24 +50,6 @@ async fn a_later_drain_waits_for_a_program_that_left_with_a_request_open() -> Re
     assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[2].node_id()].into());
     let view = fleets[0].drains().wait_drained("web-1", secs(20)).await?;
     assert_eq!((view.state, view.unconfirmed), (DrainState::Drained, [nodes[2].node_id()].into()));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn backends_that_nothing_has_any_more_are_forgotten() -> Result<(), Error> {
-    let (_nodes, fleets) = fleets(1).await;
-    let fleet = &fleets[0];
-    for name in list(fleet, 20) {
-        fleet.opened(&name).succeeded();
-        fleet.health().check_with(&name, async { Ok::<_, String>(()) }).await?;
-        fleet.backends().remove(&name)?;
-    }
-    sleep(secs(70)).await;
-    assert_eq!(fleet.names().len(), 0);
-    let _download = fleet.opened("never-listed-1");
-    drop(fleet.opened("never-listed-2"));
-    sleep(secs(3_600)).await;
-    assert_eq!(Vec::from_iter(fleet.names()), ["never-listed-1"]);
     Ok(())
 }
 
@@ -137,39 +84,6 @@ async fn a_burst_of_records_does_not_cost_a_subscriber_a_death() -> Result<(), E
     let heard: Vec<_> =
         std::iter::from_fn(|| events.next().now_or_never()?).map(|event| event.kind).collect();
     assert!(heard.contains(&EventKind::Lagged) && heard.contains(&EventKind::NodeDead));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_watch_and_a_provider_lose_the_records_that_vanished_while_their_node_was_stopped()
--> Result<(), Error> {
-    for is_crash in [false, true] {
-        let mut nodes = TestCluster::start(3).await?;
-        let provider = Weights::at(&nodes[2]);
-        let mut changes = nodes[2].watch(&"weights".into());
-        nodes[0].broadcast("weights", "kept", &1)?;
-        nodes[0].broadcast("weights", "removed", &2)?;
-        nodes[0].write("weights", "expired", &3, WriteOptions::new().with_ttl(secs(30)))?;
-        nodes.until("it has all", |nodes| nodes[2].states(&"weights".into()).len() == 3).await;
-        if is_crash {
-            nodes.crash(2);
-        } else {
-            nodes[2].stop().await?;
-        }
-        nodes[0].remove("weights", "removed")?;
-        sleep(secs(600)).await;
-        nodes.restart(2).await?;
-        nodes[2].wait_synced(secs(60)).await?;
-        let mut folded = BTreeMap::new();
-        while let Some(Some(change)) = changes.next().now_or_never() {
-            match change {
-                StateChange::Put { new, .. } => folded.insert(new.key, new.value.decode::<u32>()?),
-                StateChange::Removed { old } => folded.remove(&old.key),
-                other => panic!("{other:?}"),
-            };
-        }
-        assert_eq!((provider.all(), folded.len()), ([("kept".into(), 1)].into(), 1));
-    }
     Ok(())
 }
 
@@ -217,4 +131,95 @@ async fn a_write_that_the_provider_of_its_name_cannot_receive_is_refused() -> Re
     Weights::at(&nodes[0]);
     assert!(nodes[0].broadcast("weights", "web-1", &1)?.is_some(), "each kind has a provider");
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_program_that_watches_its_own_order_does_not_wait_for_itself_for_ever() -> Result<(), Error> {
+        let (nodes, fleets) = fleets(1).await;
+        assert_eq!(fleets[0].view("web-1").state, BackendState::Ready);
+        fleets[0].drains().start("web-1", order())?;
+        let took =
+            nodes.until("it is drained", |_| fleets[0].view("web-1").state == BackendState::Drained).await;
+        assert!(took < secs(61));
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backends_that_nothing_has_any_more_are_forgotten() -> Result<(), Error> {
+        let (_nodes, fleets) = fleets(1).await;
+        let fleet = &fleets[0];
+        for name in list(fleet, 20) {
+            fleet.opened(&name).succeeded();
+            fleet.health().check_with(&name, async { Ok::<_, String>(()) }).await?;
+            fleet.backends().remove(&name)?;
+        }
+        sleep(secs(70)).await;
+        assert_eq!(fleet.names().len(), 0);
+        let _download = fleet.opened("never-listed-1");
+        drop(fleet.opened("never-listed-2"));
+        sleep(secs(3_600)).await;
+        assert_eq!(Vec::from_iter(fleet.names()), ["never-listed-1"]);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_for_a_program_that_steers_by_the_views_and_for_no_standby() -> Result<(), Error> {
+        let (nodes, fleets) = fleets(7).await;
+        list(&fleets[0], 2);
+        nodes.until("all have the list", |_| fleets.iter().all(|fleet| fleet.entries().len() == 2)).await;
+        let _changes = fleets[1].changes();
+        fleets[2].on_change(|_| {});
+        assert_eq!(fleets[3].all().len(), 2);
+        assert_eq!(fleets[4].view("web-1").state, BackendState::Ready);
+        assert_eq!(fleets[5].view("web-2").state, BackendState::Ready);
+        fleets[0].drains().start("web-1", order())?;
+        assert_eq!(fleets[0].view("web-1").state, BackendState::Draining);
+        sleep(secs(2)).await;
+        assert_eq!(
+            fleets[0].drains().status("web-1").waiting_for,
+            (1..=4).map(|at| nodes[at].node_id()).collect()
+        );
+        for _ in 0..300 {
+            assert_eq!(fleets[4].view("web-1").state, BackendState::Draining, "it keeps asking");
+            sleep(secs(1)).await;
+        }
+        fleets[4].drains().complete("web-1")?;
+        fleets[0].drains().wait_drained("web-1", secs(1)).await.map(drop)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_and_a_provider_lose_the_records_that_vanished_while_their_node_was_stopped()
+    -> Result<(), Error> {
+        for is_crash in [false, true] {
+            let mut nodes = TestCluster::start(3).await?;
+            let provider = Weights::at(&nodes[2]);
+            let mut changes = nodes[2].watch(&"weights".into());
+            nodes[0].broadcast("weights", "kept", &1)?;
+            nodes[0].broadcast("weights", "removed", &2)?;
+            nodes[0].write("weights", "expired", &3, WriteOptions::new().with_ttl(secs(30)))?;
+            nodes.until("it has all", |nodes| nodes[2].states(&"weights".into()).len() == 3).await;
+            if is_crash {
+                nodes.crash(2);
+            } else {
+                nodes[2].stop().await?;
+            }
+            nodes[0].remove("weights", "removed")?;
+            sleep(secs(600)).await;
+            nodes.restart(2).await?;
+            nodes[2].wait_synced(secs(60)).await?;
+            let mut folded = BTreeMap::new();
+            while let Some(Some(change)) = changes.next().now_or_never() {
+                match change {
+                    StateChange::Put { new, .. } => folded.insert(new.key, new.value.decode::<u32>()?),
+                    StateChange::Removed { old } => folded.remove(&old.key),
+                    other => panic!("{other:?}"),
+                };
+            }
+            assert_eq!((provider.all(), folded.len()), ([("kept".into(), 1)].into(), 1));
+        }
+        Ok(())
+    }
 }

@@ -58,82 +58,6 @@ async fn a_dead_backend_stays_out_of_use_during_a_rolling_restart() -> Result<()
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_last_verdict_stands_until_the_next_checker_has_checked() -> Result<(), Error> {
-    for (rule, checkers) in [(HealthRule::Majority, 1), (HealthRule::AtLeast(2), 2)] {
-        let fleet = TestCluster::start(4).await?;
-        let mut rules = HealthRules::default();
-        (rules.rule, rules.checkers) = (rule, checkers);
-        let health = attached(&fleet, |node| HealthTable::attach_with(node, rules.clone()));
-        let down = Health::unhealthy("no answer within 3 s");
-        check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 3).await;
-        let gone = (0..4).find(|at| health[*at].assigned("web-1")).unwrap();
-        let rest: Vec<_> = (0..4).filter(|at| *at != gone).map(|at| &health[at]).collect();
-        let is_in_use = || rest.iter().any(|table| table.is_usable("web-1"));
-        fleet[gone].stop().await?;
-        for _ in 0..50 {
-            sleep(Duration::from_millis(500)).await;
-            assert!(!is_in_use());
-        }
-        // It is up again, and the others find that out.
-        check(&rest, "web-1", &Health::healthy(), 2).await;
-        assert!(rest.iter().all(|table| table.status("web-1").status == HealthStatus::Healthy));
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_verdict_that_nobody_renews_ends_after_a_minute() -> Result<(), Error> {
-    let fleet = TestCluster::start(3).await?;
-    let health = attached(&fleet, HealthTable::attach);
-    health[2].report("web-1", Health::unhealthy("connection refused"))?;
-    fleet.until("all know", |_| !health[0].is_usable("web-1")).await;
-    fleet[2].stop().await?;
-    sleep(secs(55)).await;
-    assert!(!health[0].is_usable("web-1"));
-    sleep(secs(10)).await;
-    assert_eq!(health[0].status("web-1").status, HealthStatus::Unknown);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_circuit_stays_open_for_its_period_whatever_becomes_of_who_opened_it() -> Result<(), Error> {
-    for dies in [false, true] {
-        let mut fleet = TestCluster::start(3).await?;
-        let circuits = attached(&fleet, CircuitBreakers::attach);
-        circuits[1].open("web-1", 0.9, secs(300))?;
-        fleet.until("open", |_| circuits[0].state("web-1") == CircuitState::Open).await;
-        if dies {
-            fleet.crash(1);
-        } else {
-            fleet[1].stop().await?;
-        }
-        sleep(secs(290)).await;
-        assert_eq!(circuits[0].state("web-1"), CircuitState::Open);
-        sleep(secs(11)).await;
-        assert_eq!(circuits[0].state("web-1"), CircuitState::Closed);
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_drain_ordered_through_a_balancer_that_has_just_started_waits_for_all() -> Result<(), Error> {
-    let fleet = TestCluster::start(6).await?;
-    let drains = attached(&fleet, Drains::attach);
-    for _ in 0..3 {
-        fleet[5].stop().await?;
-        sleep(secs(2)).await;
-        fleet[5].start().await?;
-        drains[5].start("web-1", order())?;
-        drains[5].complete("web-1")?;
-        let drained = drains[5].wait_drained("web-1", Duration::from_millis(200)).await;
-        assert!(drained.is_err(), "nobody else has said that it is done: {drained:?}");
-        drains[5].cancel("web-1")?;
-        sleep(secs(2)).await;
-    }
-    Ok(())
-}
-
 mod slow {
     use super::*;
 
@@ -168,6 +92,82 @@ mod slow {
         fleet[2].stop().await?;
         sleep(secs(3_600)).await;
         assert_eq!(known(), (false, false, false, 400), "an hour later a circuit's period is over");
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_ordered_through_a_balancer_that_has_just_started_waits_for_all() -> Result<(), Error> {
+        let fleet = TestCluster::start(6).await?;
+        let drains = attached(&fleet, Drains::attach);
+        for _ in 0..3 {
+            fleet[5].stop().await?;
+            sleep(secs(2)).await;
+            fleet[5].start().await?;
+            drains[5].start("web-1", order())?;
+            drains[5].complete("web-1")?;
+            let drained = drains[5].wait_drained("web-1", Duration::from_millis(200)).await;
+            assert!(drained.is_err(), "nobody else has said that it is done: {drained:?}");
+            drains[5].cancel("web-1")?;
+            sleep(secs(2)).await;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_circuit_stays_open_for_its_period_whatever_becomes_of_who_opened_it() -> Result<(), Error> {
+        for dies in [false, true] {
+            let mut fleet = TestCluster::start(3).await?;
+            let circuits = attached(&fleet, CircuitBreakers::attach);
+            circuits[1].open("web-1", 0.9, secs(300))?;
+            fleet.until("open", |_| circuits[0].state("web-1") == CircuitState::Open).await;
+            if dies {
+                fleet.crash(1);
+            } else {
+                fleet[1].stop().await?;
+            }
+            sleep(secs(290)).await;
+            assert_eq!(circuits[0].state("web-1"), CircuitState::Open);
+            sleep(secs(11)).await;
+            assert_eq!(circuits[0].state("web-1"), CircuitState::Closed);
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_verdict_stands_until_the_next_checker_has_checked() -> Result<(), Error> {
+        for (rule, checkers) in [(HealthRule::Majority, 1), (HealthRule::AtLeast(2), 2)] {
+            let fleet = TestCluster::start(4).await?;
+            let mut rules = HealthRules::default();
+            (rules.rule, rules.checkers) = (rule, checkers);
+            let health = attached(&fleet, |node| HealthTable::attach_with(node, rules.clone()));
+            let down = Health::unhealthy("no answer within 3 s");
+            check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 3).await;
+            let gone = (0..4).find(|at| health[*at].assigned("web-1")).unwrap();
+            let rest: Vec<_> = (0..4).filter(|at| *at != gone).map(|at| &health[at]).collect();
+            let is_in_use = || rest.iter().any(|table| table.is_usable("web-1"));
+            fleet[gone].stop().await?;
+            for _ in 0..50 {
+                sleep(Duration::from_millis(500)).await;
+                assert!(!is_in_use());
+            }
+            // It is up again, and the others find that out.
+            check(&rest, "web-1", &Health::healthy(), 2).await;
+            assert!(rest.iter().all(|table| table.status("web-1").status == HealthStatus::Healthy));
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_verdict_that_nobody_renews_ends_after_a_minute() -> Result<(), Error> {
+        let fleet = TestCluster::start(3).await?;
+        let health = attached(&fleet, HealthTable::attach);
+        health[2].report("web-1", Health::unhealthy("connection refused"))?;
+        fleet.until("all know", |_| !health[0].is_usable("web-1")).await;
+        fleet[2].stop().await?;
+        sleep(secs(55)).await;
+        assert!(!health[0].is_usable("web-1"));
+        sleep(secs(10)).await;
+        assert_eq!(health[0].status("web-1").status, HealthStatus::Unknown);
         Ok(())
     }
 }

@@ -62,34 +62,6 @@ async fn a_checker_that_reports_only_changes_outvotes_one_that_is_gone() -> Resu
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_report_from_before_a_partition_does_not_outvote_the_only_other_checker() -> Result<(), Error> {
-    let fleet = TestCluster::start(3).await?;
-    let health = attached(&fleet, HealthTable::attach);
-    check(&[&health[0], &health[1]], "web-1", &Health::healthy(), 5).await;
-    fleet.partition(&[&[0, 2], &[1]]);
-    check(&[&health[0]], "web-1", &Health::unhealthy("connection refused"), 4).await;
-    fleet.heal();
-    for _ in 0..300 {
-        assert!(!health[0].is_usable("web-1"), "{:?}", health[0].status("web-1"));
-        sleep(secs(1) / 10).await;
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_fleets_subscriber_misses_none_of_2000_simultaneous_changes() -> Result<(), Error> {
-    let nodes = TestCluster::start(1).await?;
-    let fleet = Fleet::attach(&nodes[0])?;
-    let mut changes = fleet.changes();
-    for backend in 0..2_000 {
-        fleet.health().report(format!("web-{backend}"), Health::unhealthy("no route"))?;
-    }
-    let changes = std::iter::from_fn(|| tokio::task::unconstrained(changes.next()).now_or_never()?);
-    assert_eq!(changes.filter(|change| matches!(change, Change::Changed { .. })).count(), 2_000);
-    Ok(())
-}
-
 mod slow {
     use super::*;
 
@@ -155,6 +127,34 @@ mod slow {
                 assert_eq!(seen, (state, gone_for > 60), "n{at} after {gone_for} s");
                 assert_eq!(counters[at].sum("connections"), 0);
             }
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fleets_subscriber_misses_none_of_2000_simultaneous_changes() -> Result<(), Error> {
+        let nodes = TestCluster::start(1).await?;
+        let fleet = Fleet::attach(&nodes[0])?;
+        let mut changes = fleet.changes();
+        for backend in 0..2_000 {
+            fleet.health().report(format!("web-{backend}"), Health::unhealthy("no route"))?;
+        }
+        let changes = std::iter::from_fn(|| tokio::task::unconstrained(changes.next()).now_or_never()?);
+        assert_eq!(changes.filter(|change| matches!(change, Change::Changed { .. })).count(), 2_000);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_from_before_a_partition_does_not_outvote_the_only_other_checker() -> Result<(), Error> {
+        let fleet = TestCluster::start(3).await?;
+        let health = attached(&fleet, HealthTable::attach);
+        check(&[&health[0], &health[1]], "web-1", &Health::healthy(), 5).await;
+        fleet.partition(&[&[0, 2], &[1]]);
+        check(&[&health[0]], "web-1", &Health::unhealthy("connection refused"), 4).await;
+        fleet.heal();
+        for _ in 0..300 {
+            assert!(!health[0].is_usable("web-1"), "{:?}", health[0].status("web-1"));
+            sleep(secs(1) / 10).await;
         }
         Ok(())
     }

@@ -28,25 +28,6 @@ fn spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
     world.run_until(ms(limit_ms), |world| world.all_read(&StateType::DRAIN, "b1", Some(&text)));
 }
 
-#[test]
-fn a_confirmed_write_reaches_unconnected_members() {
-    seeds(0..2, |world| {
-        let nodes = with_overlay(world);
-        world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
-        let pid = world.pid_of(&nodes[5]);
-        world.command(pid, |core, now| core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now));
-        world.run_until(ms(50), |world| world.procs[pid].record.confirmed.contains_key(&1));
-    });
-}
-
-#[test]
-fn the_thinnest_overlay_converges_after_any_faults() {
-    seeds(0..12, |world| {
-        world.settings.kept_connections = 4;
-        assert!(storm(world, 14, secs(30), None).agreed_after < secs(150));
-    });
-}
-
 mod slow {
     use super::*;
 
@@ -136,6 +117,25 @@ mod slow {
             world.run(secs(1));
             world.heal();
             world.run_until(secs(120), |world| world.status(stranger, gone).is_none());
+        });
+    }
+
+    #[test]
+    fn a_confirmed_write_reaches_unconnected_members() {
+        seeds(0..2, |world| {
+            let nodes = with_overlay(world);
+            world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
+            let pid = world.pid_of(&nodes[5]);
+            world.command(pid, |core, now| core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now));
+            world.run_until(ms(50), |world| world.procs[pid].record.confirmed.contains_key(&1));
+        });
+    }
+
+    #[test]
+    fn the_thinnest_overlay_converges_after_any_faults() {
+        seeds(0..12, |world| {
+            world.settings.kept_connections = 4;
+            assert!(storm(world, 14, secs(30), None).agreed_after < secs(150));
         });
     }
 }

@@ -138,30 +138,6 @@ fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
 }
 
 #[test]
-fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
-    seeds(0..2, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
-        let lease = Options { ttl: Some(secs(100)), urgent: true };
-        world.broadcast_with(&operator, &backend(), "web-2", Value::encode("lease").unwrap(), lease);
-        world.run(secs(1));
-        let old = world.copy_orders(&plain[0]).remove(0);
-        world.remove(&operator, &backend(), "web-1");
-        world.run(secs(200));
-        let joiner = world.start_granted(Grants::default());
-        world.run_until(secs(5), |world| world.info(&joiner, &operator).is_some());
-        world.command(world.pid_of(&joiner), |core, now| {
-            core.drop_page(&backend(), 0, now); // the liar is first
-            core.handle_message(&operator, &Packet::of(kind::RECORDS, &old).into_bytes(), now);
-        });
-        all_have(world, &[joiner], &[("web-1", "first")]);
-        all_agree_on(world, &[]);
-        world.push_orders(&plain[0], &old);
-        world.run(secs(1));
-        all_have(world, &world.live(), &[]);
-    });
-}
-
-#[test]
 fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay() {
     seeds(0..1, |world| {
         lock(&world.authority).ends_ms.insert(NodeId::new("n04").unwrap(), WALL_BASE_MS + 12_000);
@@ -194,24 +170,6 @@ fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
             matches!(&adopted[..], [order] if order.key == "web-1" && order.writer == revoked),
             "{adopted:?}"
         );
-    });
-}
-
-#[test]
-fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_hold() {
-    seeds(0..3, |world| {
-        let (plain, revoked) = cluster(world, Roles::Enforce);
-        world.crash(&revoked);
-        world.revoke_at(&revoked, &plain[0]);
-        let joiner = world.start_granted(Grants::default());
-        world.run(secs(30));
-        let overrule = Packet::of(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
-        world.inject(&plain[0], &plain[1], overrule);
-        world.run(secs(1));
-        assert!(!world.process(&joiner).core.is_synced());
-        all_have(world, &plain, &[("web-1", "first")]);
-        world.start_granted(Grants::operator());
-        all_agree_on(world, &[("web-1", "first")]);
     });
 }
 
@@ -303,38 +261,6 @@ fn only_an_operator_has_a_member_forgotten() {
 }
 
 #[test]
-fn a_cluster_goes_from_off_to_enforce_in_any_order_of_nodes_and_loses_no_order() {
-    seeds(0..12, |world| {
-        let (plain, operator) = cluster(world, Roles::Off);
-        order(world, &plain[0], "web-2", "unsigned");
-        world.remove(&plain[1], &backend(), "web-1");
-        world.run(secs(1));
-        world.has_disk = world.live().into_iter().filter(|_| world.rng.bool()).collect();
-        let mut expected = view(&[("web-2", "unsigned")]);
-        for mode in [Roles::Report, Roles::Enforce] {
-            assert_eq!(status(world, &operator).obstacles.is_empty(), mode == Roles::Enforce);
-            world.settings.roles.mode = mode;
-            let mut nodes = world.live();
-            world.rng.shuffle(&mut nodes);
-            for node in nodes {
-                world.restart(&node);
-                world.run_until(secs(30), |world| world.process(&node).core.is_synced());
-                assert_eq!(world.orders_at(&node), expected, "{node} in {mode}");
-                let (writer, key) =
-                    (if mode == Roles::Report { &node } else { &operator }, format!("{node} {mode}"));
-                order(world, writer, &key, "meanwhile");
-                expected.insert(key, "meanwhile".into());
-                world.run(secs(2));
-            }
-            world.run(secs(30));
-        }
-        assert!(world.agree_on_orders(&world.live()) && world.orders_at(&plain[0]) == expected);
-        assert!(world.counted(|counters| counters.orders_tolerated) > 0);
-        assert_eq!(world.counted(|counters| counters.orders_refused + counters.records_forged), 0);
-    });
-}
-
-#[test]
 fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
     let given = [(("a".into(), "order".into()), u64::MAX), (("b".into(), "lease".into()), 5)].into();
     let ledger = OrderLedger { given, settled: view(&[("a", "order")]), ..OrderLedger::default() };
@@ -393,6 +319,80 @@ mod slow {
             let operator = world.start_granted(Grants::operator());
             world.run_until(secs(120), |world| world.agree_on_orders(&world.live()));
             assert_eq!(world.orders_at(&operator).len(), 10_000);
+        });
+    }
+
+    #[test]
+    fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
+        seeds(0..2, |world| {
+            let (plain, operator) = cluster(world, Roles::Enforce);
+            let lease = Options { ttl: Some(secs(100)), urgent: true };
+            world.broadcast_with(&operator, &backend(), "web-2", Value::encode("lease").unwrap(), lease);
+            world.run(secs(1));
+            let old = world.copy_orders(&plain[0]).remove(0);
+            world.remove(&operator, &backend(), "web-1");
+            world.run(secs(200));
+            let joiner = world.start_granted(Grants::default());
+            world.run_until(secs(5), |world| world.info(&joiner, &operator).is_some());
+            world.command(world.pid_of(&joiner), |core, now| {
+                core.drop_page(&backend(), 0, now); // the liar is first
+                core.handle_message(&operator, &Packet::of(kind::RECORDS, &old).into_bytes(), now);
+            });
+            all_have(world, &[joiner], &[("web-1", "first")]);
+            all_agree_on(world, &[]);
+            world.push_orders(&plain[0], &old);
+            world.run(secs(1));
+            all_have(world, &world.live(), &[]);
+        });
+    }
+
+    #[test]
+    fn a_cluster_goes_from_off_to_enforce_in_any_order_of_nodes_and_loses_no_order() {
+        seeds(0..12, |world| {
+            let (plain, operator) = cluster(world, Roles::Off);
+            order(world, &plain[0], "web-2", "unsigned");
+            world.remove(&plain[1], &backend(), "web-1");
+            world.run(secs(1));
+            world.has_disk = world.live().into_iter().filter(|_| world.rng.bool()).collect();
+            let mut expected = view(&[("web-2", "unsigned")]);
+            for mode in [Roles::Report, Roles::Enforce] {
+                assert_eq!(status(world, &operator).obstacles.is_empty(), mode == Roles::Enforce);
+                world.settings.roles.mode = mode;
+                let mut nodes = world.live();
+                world.rng.shuffle(&mut nodes);
+                for node in nodes {
+                    world.restart(&node);
+                    world.run_until(secs(30), |world| world.process(&node).core.is_synced());
+                    assert_eq!(world.orders_at(&node), expected, "{node} in {mode}");
+                    let (writer, key) =
+                        (if mode == Roles::Report { &node } else { &operator }, format!("{node} {mode}"));
+                    order(world, writer, &key, "meanwhile");
+                    expected.insert(key, "meanwhile".into());
+                    world.run(secs(2));
+                }
+                world.run(secs(30));
+            }
+            assert!(world.agree_on_orders(&world.live()) && world.orders_at(&plain[0]) == expected);
+            assert!(world.counted(|counters| counters.orders_tolerated) > 0);
+            assert_eq!(world.counted(|counters| counters.orders_refused + counters.records_forged), 0);
+        });
+    }
+
+    #[test]
+    fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_hold() {
+        seeds(0..3, |world| {
+            let (plain, revoked) = cluster(world, Roles::Enforce);
+            world.crash(&revoked);
+            world.revoke_at(&revoked, &plain[0]);
+            let joiner = world.start_granted(Grants::default());
+            world.run(secs(30));
+            let overrule = Packet::of(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
+            world.inject(&plain[0], &plain[1], overrule);
+            world.run(secs(1));
+            assert!(!world.process(&joiner).core.is_synced());
+            all_have(world, &plain, &[("web-1", "first")]);
+            world.start_granted(Grants::operator());
+            all_agree_on(world, &[("web-1", "first")]);
         });
     }
 }

@@ -164,40 +164,44 @@ fn rolls_that_look_for_rivals_before_their_claim_is_confirmed_both_start() {
     });
 }
 
-#[test]
-fn no_two_rolls_of_a_pool_run_while_nodes_crash_and_restart() {
-    seeds(0..20, |world| {
-        let mut deploys = Deploys::new(world);
-        for _ in 0..6 {
-            let node = world.names[world.rng.usize(..5)].clone();
-            world.crash(&node);
-            let outage = ms(world.rng.u64(..40_000));
-            deploys.run(world, outage);
-            world.restart(&node);
-            deploys.run(world, secs(5));
-        }
-        assert!(deploys.started > 1, "the claims of crashed nodes end");
-        assert_eq!(deploys.overlap, None);
-    });
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn at_most_one_roll_of_a_pool_goes_on_after_a_partition() {
-    seeds(0..20, |world| {
-        let mut deploys = Deploys::new(world);
-        for _ in 0..3 {
-            let mut nodes = world.names.clone();
-            world.rng.shuffle(&mut nodes);
-            let (one, other) = nodes.split_at(world.rng.usize(1..5));
-            world.partition(&[one, other]);
-            let outage = ms(world.rng.u64(..60_000));
-            deploys.run(world, outage);
-            world.heal();
-            deploys.run(world, HEALS_WITHIN);
-            deploys.overlap = None;
-            deploys.run(world, secs(20));
+    #[test]
+    fn no_two_rolls_of_a_pool_run_while_nodes_crash_and_restart() {
+        seeds(0..20, |world| {
+            let mut deploys = Deploys::new(world);
+            for _ in 0..6 {
+                let node = world.names[world.rng.usize(..5)].clone();
+                world.crash(&node);
+                let outage = ms(world.rng.u64(..40_000));
+                deploys.run(world, outage);
+                world.restart(&node);
+                deploys.run(world, secs(5));
+            }
+            assert!(deploys.started > 1, "the claims of crashed nodes end");
             assert_eq!(deploys.overlap, None);
-        }
-        assert!(deploys.started > 1);
-    });
+        });
+    }
+
+    #[test]
+    fn at_most_one_roll_of_a_pool_goes_on_after_a_partition() {
+        seeds(0..20, |world| {
+            let mut deploys = Deploys::new(world);
+            for _ in 0..3 {
+                let mut nodes = world.names.clone();
+                world.rng.shuffle(&mut nodes);
+                let (one, other) = nodes.split_at(world.rng.usize(1..5));
+                world.partition(&[one, other]);
+                let outage = ms(world.rng.u64(..60_000));
+                deploys.run(world, outage);
+                world.heal();
+                deploys.run(world, HEALS_WITHIN);
+                deploys.overlap = None;
+                deploys.run(world, secs(20));
+                assert_eq!(deploys.overlap, None);
+            }
+            assert!(deploys.started > 1);
+        });
+    }
 }

@@ -51,19 +51,6 @@ fn time_of(bytes: usize, rate: u64, percent: u64) -> Duration {
 }
 
 #[test]
-fn a_joiner_behind_a_slow_link_uses_most_of_it_for_records() {
-    for (peers, len) in [(1, LARGE), (2, 8_000), (5, LARGE)] {
-        seeds(0..3, |world| {
-            storing(world, peers, len, 1_000_000);
-            let joiner = join(world, Some(RATE));
-            until_synced(world, &joiner, time_of(1_000_000, RATE, 75));
-            assert_eq!(stored(world, &joiner), 1_000_000 / len);
-            assert!(!world.any_emitted(EventKind::NodeSuspect, &joiner));
-        });
-    }
-}
-
-#[test]
 fn a_sender_waits_while_a_slow_link_empties_its_window() {
     seeds(0..3, |world| {
         let nodes = storing(world, 1, LARGE, 2_000_000);
@@ -166,4 +153,21 @@ fn a_transfer_speeds_up_when_the_limit_is_lifted() {
         world.set_bandwidth(&joiner, None);
         until_synced(world, &joiner, secs(2));
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_joiner_behind_a_slow_link_uses_most_of_it_for_records() {
+        for (peers, len) in [(1, LARGE), (2, 8_000), (5, LARGE)] {
+            seeds(0..3, |world| {
+                storing(world, peers, len, 1_000_000);
+                let joiner = join(world, Some(RATE));
+                until_synced(world, &joiner, time_of(1_000_000, RATE, 75));
+                assert_eq!(stored(world, &joiner), 1_000_000 / len);
+                assert!(!world.any_emitted(EventKind::NodeSuspect, &joiner));
+            });
+        }
+    }
 }

@@ -19,26 +19,6 @@ fn probes_within(world: &mut World, seconds: u64) -> (u64, u64) {
 }
 
 #[test]
-fn a_kill_at_any_phase_is_known_to_all_within_a_period() {
-    for (count, kept) in [(4, 16), (12, 4)] {
-        seeds(0..4, |world| {
-            world.settings.kept_connections = kept;
-            let nodes = settled(world, count);
-            let mut times = Vec::new();
-            for phase in (0..1_000).step_by(125) {
-                let into_period = world.now / 1_000 % 1_000;
-                world.run(ms(6_000 + phase - into_period));
-                world.kill(&nodes[1]);
-                times.push(world.run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead)));
-                world.restart(&nodes[1]);
-            }
-            times.sort_unstable();
-            assert!(times[times.len() / 2] < ms(650), "{times:?}");
-        });
-    }
-}
-
-#[test]
 fn with_equal_clocks_a_node_probes_once_a_period() {
     seeds(0..4, |world| {
         settled(world, 7);
@@ -58,4 +38,28 @@ fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
         assert!(missed > 0 && (7 * 19..=7 * 41).contains(&probes), "{probes} probes, {missed} pings missed");
         assert!(nodes.iter().all(|node| !world.any_emitted(EventKind::NodeSuspect, node)));
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_kill_at_any_phase_is_known_to_all_within_a_period() {
+        for (count, kept) in [(4, 16), (12, 4)] {
+            seeds(0..4, |world| {
+                world.settings.kept_connections = kept;
+                let nodes = settled(world, count);
+                let mut times = Vec::new();
+                for phase in (0..1_000).step_by(125) {
+                    let into_period = world.now / 1_000 % 1_000;
+                    world.run(ms(6_000 + phase - into_period));
+                    world.kill(&nodes[1]);
+                    times.push(world.run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead)));
+                    world.restart(&nodes[1]);
+                }
+                times.sort_unstable();
+                assert!(times[times.len() / 2] < ms(650), "{times:?}");
+            });
+        }
+    }
 }

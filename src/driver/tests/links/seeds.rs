@@ -17,25 +17,6 @@ fn silent_addresses(count: u16) -> BTreeSet<SocketAddr> {
     (1..=count).map(|port| ([10, 1, 0, 1], port).into()).collect()
 }
 
-#[test]
-fn a_new_site_joins_the_cluster_through_every_form_of_seed() {
-    for &seeds in SEED_FORMS {
-        assert_starts(&LinkCase {
-            seeds,
-            order: StartOrder::NewSites,
-            round_trip: ms(240),
-            ..LinkCase::plain()
-        });
-    }
-}
-
-#[test]
-fn sites_that_started_behind_a_firewall_merge_when_it_opens() {
-    for &seeds in SEED_FORMS.iter().filter(|form| **form != SeedForm::Join) {
-        assert_starts(&LinkCase { seeds, order: StartOrder::BehindFirewall, ..LinkCase::plain() });
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn join_returns_at_the_first_admission_among_silent_addresses() {
     let mut bed = Bed::new(LinkCase { seeds: SeedForm::Name, ..LinkCase::plain() });
@@ -96,5 +77,24 @@ mod slow {
         }
         assert!(bed.run_until(secs(120), |bed| bed.is_synced(1)).await);
         assert_eq!(bed.nodes[1].states(&routes()).len(), 6);
+    }
+
+    #[test]
+    fn a_new_site_joins_the_cluster_through_every_form_of_seed() {
+        for &seeds in SEED_FORMS {
+            assert_starts(&LinkCase {
+                seeds,
+                order: StartOrder::NewSites,
+                round_trip: ms(240),
+                ..LinkCase::plain()
+            });
+        }
+    }
+
+    #[test]
+    fn sites_that_started_behind_a_firewall_merge_when_it_opens() {
+        for &seeds in SEED_FORMS.iter().filter(|form| **form != SeedForm::Join) {
+            assert_starts(&LinkCase { seeds, order: StartOrder::BehindFirewall, ..LinkCase::plain() });
+        }
     }
 }

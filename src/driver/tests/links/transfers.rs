@@ -19,49 +19,6 @@ fn percent_carried(bed: &Bed, before: &[usize]) -> usize {
     (bed.bytes_into_zones()[1] - before[1]) * 100 / bed.written.1
 }
 
-#[test]
-fn an_update_crosses_once_at_any_round_trip() {
-    for round_trip in [20, 150, 300, 600].map(ms) {
-        on_paused_time(async {
-            let mut bed = started(LinkCase { round_trip, ..LinkCase::plain() }).await;
-            let before = bed.bytes_into_zones();
-            let writes = write_steadily(&mut bed, 0, secs(10)).await;
-            bed.run(secs(2)).await;
-            let percent = percent_carried(&bed, &before);
-            assert!((100..=130).contains(&percent), "{percent} % at {round_trip:?}");
-            assert!(percentile(&bed, &writes, 90) <= round_trip / 2 + ms(20));
-        });
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lost_update_on_a_lossy_far_link_is_repeated_before_its_ack_is_due() {
-    let mut bed = started(LinkCase { round_trip: ms(300), value_len: 100, ..LinkCase::plain() }).await;
-    bed.world.network.set_loss(0.05);
-    let writes = write_steadily(&mut bed, 0, secs(100)).await;
-    let latency = percentile(&bed, &writes, 97);
-    assert!(latency < ms(450), "{latency:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_half_used_link_recovers_from_a_burst() {
-    let mut bed = started(LinkCase { kbit: 1_000, value_len: 6_000, ..LinkCase::plain() }).await;
-    let breaches = story::burst(&mut bed).await;
-    assert!(breaches.is_empty(), "{breaches:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_megabyte_crosses_a_thin_link_once_and_kills_nobody() {
-    let mut bed = started(LinkCase { zones: vec![2, 1], kbit: 256, ..LinkCase::plain() }).await;
-    let before = bed.bytes_into_zones();
-    bed.write(0, (4, 250_000));
-    let has_arrived = bed.run_until(secs(45), Bed::has_all_writes).await;
-    bed.run(secs(20)).await;
-    assert_eq!(bed.deaths, []);
-    let percent = percent_carried(&bed, &before);
-    assert!(has_arrived && percent <= 130, "{percent} %");
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
     let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 256, ..LinkCase::plain() }).await;
@@ -90,18 +47,6 @@ async fn orders_and_requests_pass_a_bulk_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_order_passes_a_flood_of_small_writes() {
-    let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 256, ..LinkCase::plain() }).await;
-    for _ in 0..300 {
-        bed.write(0, (1, 700));
-        tokio::time::sleep(ms(2)).await;
-    }
-    let order = bed.order(0);
-    assert!(bed.run_until(secs(15), Bed::has_all_writes).await);
-    assert!(bed.latency(order) < secs(3), "{:?}", bed.latency(order));
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
     let mut bed = started(LinkCase { kbit: 1_000, ..LinkCase::plain() }).await;
     bed.write(0, (20, 30_000));
@@ -110,4 +55,63 @@ async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
         [2, 3].into_iter().max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent).unwrap();
     bed.world.network.group(at(relay), 1);
     assert!(bed.run_until(secs(15), |bed| bed.nodes[5 - relay].states(&super::routes()).len() == 20).await);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_update_crosses_once_at_any_round_trip() {
+        for round_trip in [20, 150, 300, 600].map(ms) {
+            on_paused_time(async {
+                let mut bed = started(LinkCase { round_trip, ..LinkCase::plain() }).await;
+                let before = bed.bytes_into_zones();
+                let writes = write_steadily(&mut bed, 0, secs(10)).await;
+                bed.run(secs(2)).await;
+                let percent = percent_carried(&bed, &before);
+                assert!((100..=130).contains(&percent), "{percent} % at {round_trip:?}");
+                assert!(percentile(&bed, &writes, 90) <= round_trip / 2 + ms(20));
+            });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lost_update_on_a_lossy_far_link_is_repeated_before_its_ack_is_due() {
+        let mut bed = started(LinkCase { round_trip: ms(300), value_len: 100, ..LinkCase::plain() }).await;
+        bed.world.network.set_loss(0.05);
+        let writes = write_steadily(&mut bed, 0, secs(100)).await;
+        let latency = percentile(&bed, &writes, 97);
+        assert!(latency < ms(450), "{latency:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_used_link_recovers_from_a_burst() {
+        let mut bed = started(LinkCase { kbit: 1_000, value_len: 6_000, ..LinkCase::plain() }).await;
+        let breaches = story::burst(&mut bed).await;
+        assert!(breaches.is_empty(), "{breaches:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_megabyte_crosses_a_thin_link_once_and_kills_nobody() {
+        let mut bed = started(LinkCase { zones: vec![2, 1], kbit: 256, ..LinkCase::plain() }).await;
+        let before = bed.bytes_into_zones();
+        bed.write(0, (4, 250_000));
+        let has_arrived = bed.run_until(secs(45), Bed::has_all_writes).await;
+        bed.run(secs(20)).await;
+        assert_eq!(bed.deaths, []);
+        let percent = percent_carried(&bed, &before);
+        assert!(has_arrived && percent <= 130, "{percent} %");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_order_passes_a_flood_of_small_writes() {
+        let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 256, ..LinkCase::plain() }).await;
+        for _ in 0..300 {
+            bed.write(0, (1, 700));
+            tokio::time::sleep(ms(2)).await;
+        }
+        let order = bed.order(0);
+        assert!(bed.run_until(secs(15), Bed::has_all_writes).await);
+        assert!(bed.latency(order) < secs(3), "{:?}", bed.latency(order));
+    }
 }

@@ -313,35 +313,6 @@ impl World {
 }
 
 #[test]
-fn the_same_batches_in_any_order_and_any_number_make_the_same_store() {
-    let shuffle = || prop::collection::vec(any::<u64>(), 64);
-    proptest!(|(steps in steps(), first in shuffle(), again in shuffle())| {
-        let mut world = World::new();
-        for step in steps {
-            if !matches!(step, Step::Pass { .. } | Step::Rest) {
-                world.step(&step);
-            }
-        }
-        let arrived = |orders: [&Vec<u64>; 2]| {
-            let mut reader = store("reader");
-            for order in orders {
-                let mut batches: Vec<_> = world.sent.iter().zip(order.iter().cycle()).collect();
-                batches.sort_by_key(|(_, place)| Reverse(**place));
-                for (batch, _) in batches {
-                    reader.merge(batch, at(world.ms), &mut Vec::new());
-                }
-            }
-            reader.check();
-            reader
-        };
-        let (one, other) = (arrived([&first, &again]), arrived([&again, &first]));
-        prop_assert_eq!(view_of(&one), view_of(&other));
-        prop_assert_eq!(dots_of(&one), dots_of(&other));
-        prop_assert_eq!([one.digest(&shared()), one.digest(&owned())], [other.digest(&shared()), other.digest(&owned())]);
-    });
-}
-
-#[test]
 fn an_expiring_record_is_not_replaced_at_an_equal_version() {
     let (mut a, mut late) = (store("a"), store("b"));
     let mut batches = Vec::new();
@@ -386,6 +357,35 @@ mod slow {
                     prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of), "{}", NAMES[node]);
                 }
             }
+        });
+    }
+
+    #[test]
+    fn the_same_batches_in_any_order_and_any_number_make_the_same_store() {
+        let shuffle = || prop::collection::vec(any::<u64>(), 64);
+        proptest!(|(steps in steps(), first in shuffle(), again in shuffle())| {
+            let mut world = World::new();
+            for step in steps {
+                if !matches!(step, Step::Pass { .. } | Step::Rest) {
+                    world.step(&step);
+                }
+            }
+            let arrived = |orders: [&Vec<u64>; 2]| {
+                let mut reader = store("reader");
+                for order in orders {
+                    let mut batches: Vec<_> = world.sent.iter().zip(order.iter().cycle()).collect();
+                    batches.sort_by_key(|(_, place)| Reverse(**place));
+                    for (batch, _) in batches {
+                        reader.merge(batch, at(world.ms), &mut Vec::new());
+                    }
+                }
+                reader.check();
+                reader
+            };
+            let (one, other) = (arrived([&first, &again]), arrived([&again, &first]));
+            prop_assert_eq!(view_of(&one), view_of(&other));
+            prop_assert_eq!(dots_of(&one), dots_of(&other));
+            prop_assert_eq!([one.digest(&shared()), one.digest(&owned())], [other.digest(&shared()), other.digest(&owned())]);
         });
     }
 }

@@ -49,26 +49,6 @@ async fn a_fair_check_far_below_a_burst_of_twenty_for_each_node_does_not_wait() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_at_most() {
-    let fleet = Balancers::apart(6, 3, 75).await;
-    for burst in [120, 1_000] {
-        // Requests for each step of a millisecond, and the nodes over which they are sprayed.
-        for (at_once, nodes) in [(1, 1), (1, 6), (12, 6), (2_000, 6)] {
-            let key = format!("{at_once} at {nodes}");
-            let mut answers = Vec::new();
-            for request in 0..2 * burst {
-                answers.push(tokio::spawn(fleet.ask(request % nodes, &key, Rate::per_day(burst as u64))));
-                if request % at_once == 0 {
-                    pause(1).await;
-                }
-            }
-            let passed = join_all(answers).await.into_iter().flatten().filter(Decision::is_allowed).count();
-            assert!((burst..=burst + burst / 4).contains(&passed), "{key}: {passed} of {burst}");
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_cost_that_is_spent_above_what_is_left_is_a_debt_at_all_nodes() {
     let fleet = Balancers::in_zones(3, 3).await;
     for rate in [DAILY, DAILY.strict()] {
@@ -143,6 +123,27 @@ mod slow {
             }
             pause(1_000).await;
             assert_eq!(error(&fleet, clients, 5, rate).await, 0, "{rate}, at the last node");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_at_most() {
+        let fleet = Balancers::apart(6, 3, 75).await;
+        for burst in [120, 1_000] {
+            // Requests for each step of a millisecond, and the nodes over which they are sprayed.
+            for (at_once, nodes) in [(1, 1), (1, 6), (12, 6), (2_000, 6)] {
+                let key = format!("{at_once} at {nodes}");
+                let mut answers = Vec::new();
+                for request in 0..2 * burst {
+                    answers.push(tokio::spawn(fleet.ask(request % nodes, &key, Rate::per_day(burst as u64))));
+                    if request % at_once == 0 {
+                        pause(1).await;
+                    }
+                }
+                let passed =
+                    join_all(answers).await.into_iter().flatten().filter(Decision::is_allowed).count();
+                assert!((burst..=burst + burst / 4).contains(&passed), "{key}: {passed} of {burst}");
+            }
         }
     }
 }

@@ -31,17 +31,6 @@ async fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_costs_two_messages_and_a_repeated_denial_none() {
-    let (fleet, rate) = (Balancers::start(6).await, Rate::per_minute(5));
-    assert_eq!(fleet.in_turn(4, 1, "ann", rate).await, 4);
-    assert!(fleet.messages() <= 8, "{}", fleet.messages());
-    assert_eq!(fleet.in_turn(7, 1, "ann", rate).await, 1);
-    let before = fleet.messages();
-    assert_eq!(fleet.in_turn(60, 1, "ann", rate).await, 0);
-    assert_eq!(fleet.messages(), before);
-}
-
-#[tokio::test(start_paused = true)]
 async fn remaining_and_the_time_of_a_retry_are_those_of_the_fleet() {
     let (fleet, rate) = (Balancers::start(4).await, Rate::per_hour(100));
     // A fair check does not hear of the three requests since its node's last.
@@ -105,25 +94,6 @@ async fn a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_i
     assert_eq!(fleet.ask(far, "ann", rate.strict()).await, Decision::Allowed { remaining: 4 });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_flood_that_does_not_wait_gets_a_fast_limit_to_within_five_percent() {
-    for zones in [1, 3] {
-        let (fleet, rate, mut passed) =
-            (Balancers::in_zones(3, zones).await, Rate::per_second(1_000).burst(100), 0);
-        for millisecond in 0..5_000 {
-            let nodes = [0, 0, 0, millisecond];
-            let allowed =
-                nodes.iter().filter(|node| fleet.at(**node).check("eve", rate).is_allowed()).count();
-            passed += if millisecond < 1_000 { 0 } else { allowed };
-            tokio::time::advance(Duration::from_millis(1)).await;
-            for _ in 0..10 {
-                tokio::task::yield_now().await;
-            }
-        }
-        assert!((3_800..=4_200).contains(&passed), "{passed} of 4,000 in {zones} zones");
-    }
-}
-
 mod slow {
     use super::*;
 
@@ -138,5 +108,35 @@ mod slow {
             }
         }
         assert_eq!(fleet.in_turn(8, 0, "ann", Rate::per_minute(5)).await, 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_that_does_not_wait_gets_a_fast_limit_to_within_five_percent() {
+        for zones in [1, 3] {
+            let (fleet, rate, mut passed) =
+                (Balancers::in_zones(3, zones).await, Rate::per_second(1_000).burst(100), 0);
+            for millisecond in 0..5_000 {
+                let nodes = [0, 0, 0, millisecond];
+                let allowed =
+                    nodes.iter().filter(|node| fleet.at(**node).check("eve", rate).is_allowed()).count();
+                passed += if millisecond < 1_000 { 0 } else { allowed };
+                tokio::time::advance(Duration::from_millis(1)).await;
+                for _ in 0..10 {
+                    tokio::task::yield_now().await;
+                }
+            }
+            assert!((3_800..=4_200).contains(&passed), "{passed} of 4,000 in {zones} zones");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_costs_two_messages_and_a_repeated_denial_none() {
+        let (fleet, rate) = (Balancers::start(6).await, Rate::per_minute(5));
+        assert_eq!(fleet.in_turn(4, 1, "ann", rate).await, 4);
+        assert!(fleet.messages() <= 8, "{}", fleet.messages());
+        assert_eq!(fleet.in_turn(7, 1, "ann", rate).await, 1);
+        let before = fleet.messages();
+        assert_eq!(fleet.in_turn(60, 1, "ann", rate).await, 0);
+        assert_eq!(fleet.messages(), before);
     }
 }

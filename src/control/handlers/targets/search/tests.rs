@@ -96,42 +96,46 @@ fn view_of(servers: &[&str]) -> BalancerView {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_order_for_a_configured_server_is_written_after_one_round_trip() {
-    for (near, command, selector, key) in [
-        (SERVERS, "drain", "a", "a"),
-        (SERVERS, "disable", "a", "a"),
-        (SERVERS, "weight", "a", "a"),
-        (SERVERS, "drain", "10.0.0.1", "a"),
-        (SERVERS, "drain", "api/b", "api/b"),
-        (&[], "drain", "a", "a"),
-    ] {
-        let zones = TwoZones::start(near, SERVERS).await;
-        assert_eq!(zones.round_trips(command, selector, key).await, 1, "{command} {selector}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_address_that_only_far_balancers_have_takes_a_second_round_trip() {
     let zones = TwoZones::start(&[], SERVERS).await;
     assert_eq!(zones.round_trips("drain", "10.0.0.2:81", "api/b").await, 2);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_far_floor_refuses_an_order_whether_or_not_its_targets_were_expected() {
-    for (far, selector) in [("web/a 10.0.0.1:80", "a"), ("web/other 10.0.0.1:80", "10.0.0.1")] {
-        let zones = TwoZones::start(SERVERS, &[far]).await;
-        assert!(matches!(zones.order("drain", selector).await, Err(Refusal::Floor { .. })), "{selector}");
-    }
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(start_paused = true)]
-async fn an_order_names_the_nodes_of_a_lost_zone_and_does_not_wait_for_them() {
-    let zones = TwoZones::start(SERVERS, SERVERS).await;
-    zones.nodes.partition(&[&[0, 1]]);
-    zones.nodes.until("the zone is lost", |all| all[0].stats().gossip.counters.zones_lost > 0).await;
-    let begun = clock::monotonic();
-    let answer = zones.order("drain", "a").await.ok().unwrap();
-    assert!(begun.elapsed() < ROUND_TRIP, "{:?}", begun.elapsed());
-    assert_eq!(answer["silent"], json!(["n2", "n3"]));
-    assert_eq!(answer["state"], "draining");
+    #[tokio::test(start_paused = true)]
+    async fn a_far_floor_refuses_an_order_whether_or_not_its_targets_were_expected() {
+        for (far, selector) in [("web/a 10.0.0.1:80", "a"), ("web/other 10.0.0.1:80", "10.0.0.1")] {
+            let zones = TwoZones::start(SERVERS, &[far]).await;
+            assert!(matches!(zones.order("drain", selector).await, Err(Refusal::Floor { .. })), "{selector}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_order_names_the_nodes_of_a_lost_zone_and_does_not_wait_for_them() {
+        let zones = TwoZones::start(SERVERS, SERVERS).await;
+        zones.nodes.partition(&[&[0, 1]]);
+        zones.nodes.until("the zone is lost", |all| all[0].stats().gossip.counters.zones_lost > 0).await;
+        let begun = clock::monotonic();
+        let answer = zones.order("drain", "a").await.ok().unwrap();
+        assert!(begun.elapsed() < ROUND_TRIP, "{:?}", begun.elapsed());
+        assert_eq!(answer["silent"], json!(["n2", "n3"]));
+        assert_eq!(answer["state"], "draining");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_order_for_a_configured_server_is_written_after_one_round_trip() {
+        for (near, command, selector, key) in [
+            (SERVERS, "drain", "a", "a"),
+            (SERVERS, "disable", "a", "a"),
+            (SERVERS, "weight", "a", "a"),
+            (SERVERS, "drain", "10.0.0.1", "a"),
+            (SERVERS, "drain", "api/b", "api/b"),
+            (&[], "drain", "a", "a"),
+        ] {
+            let zones = TwoZones::start(near, SERVERS).await;
+            assert_eq!(zones.round_trips(command, selector, key).await, 1, "{command} {selector}");
+        }
+    }
 }

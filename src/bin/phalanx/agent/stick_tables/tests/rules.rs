@@ -194,22 +194,26 @@ fn a_live_change_overtakes_a_resync() {
     assert_eq!([fleet.sums(0, 2_998)[1], fleet.sums(0, 2_999)[1]], [0, 2]);
 }
 
-#[test]
-fn traffic_follows_the_changes_and_not_the_100_000_keys() {
-    let mut fleet = Simulation::new(1, 100_000);
-    (0..100_000).for_each(|key| fleet.hosts[0].count(key, 0, 1));
-    fleet.pass(1_000);
-    assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
-    let filling = std::mem::take(&mut fleet.bytes_written) / 100_000;
-    fleet.pass(10_000);
-    let idle = std::mem::take(&mut fleet.bytes_written) / 10;
-    for _ in 0..100 {
+mod slow {
+    use super::*;
+
+    #[test]
+    fn traffic_follows_the_changes_and_not_the_100_000_keys() {
+        let mut fleet = Simulation::new(1, 100_000);
+        (0..100_000).for_each(|key| fleet.hosts[0].count(key, 0, 1));
+        fleet.pass(1_000);
+        assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
+        let filling = std::mem::take(&mut fleet.bytes_written) / 100_000;
+        fleet.pass(10_000);
+        let idle = std::mem::take(&mut fleet.bytes_written) / 10;
         for _ in 0..100 {
-            fleet.hosts[0].count(fleet.rng.u32(..100_000), 0, 2);
+            for _ in 0..100 {
+                fleet.hosts[0].count(fleet.rng.u32(..100_000), 0, 2);
+            }
+            fleet.pass(TICK);
         }
-        fleet.pass(TICK);
+        let (changing, records) = (fleet.bytes_written / 10_000, fleet.records.len());
+        println!("{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records");
+        assert!(filling < 30 && changing < 30 && idle < 50 && records < 600);
     }
-    let (changing, records) = (fleet.bytes_written / 10_000, fleet.records.len());
-    println!("{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records");
-    assert!(filling < 30 && changing < 30 && idle < 50 && records < 600);
 }

@@ -62,21 +62,6 @@ fn backends_go_at_once_as_far_as_the_floor_has_room() {
     }
 }
 
-#[test]
-fn after_an_interruption_at_any_point_the_named_backends_finish_the_job() {
-    use Interruption::{AgentKilled, AnswerLost, ClientKilled, LostClaim, Signal};
-
-    for at_once in [1, 2] {
-        let mut whole = Model::new();
-        whole.roll(&all(), at_once, None);
-        for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
-            for number in 0..whole.actions {
-                interrupt_and_go_on(at_once, number, interruption);
-            }
-        }
-    }
-}
-
 fn interrupt_and_go_on(at_once: usize, number: usize, interruption: Interruption) {
     let case = format!("{interruption:?} at action {number}, {at_once} at once");
     let mut model = Model::new();
@@ -250,5 +235,24 @@ fn a_signal_during_a_deploy_warns_of_its_remote_command() {
         let has = |words| messages(&roll).iter().any(|message| message.contains(words));
         assert_eq!(has("may still be running"), has("--run was interrupted"), "{:?}", messages(&roll));
         assert!(!has("the release seems bad"), "{:?}", messages(&roll));
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn after_an_interruption_at_any_point_the_named_backends_finish_the_job() {
+        use Interruption::{AgentKilled, AnswerLost, ClientKilled, LostClaim, Signal};
+
+        for at_once in [1, 2] {
+            let mut whole = Model::new();
+            whole.roll(&all(), at_once, None);
+            for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
+                for number in 0..whole.actions {
+                    interrupt_and_go_on(at_once, number, interruption);
+                }
+            }
+        }
     }
 }
