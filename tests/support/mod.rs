@@ -8,6 +8,7 @@
 pub(crate) mod agents;
 #[cfg(all(target_os = "linux", feature = "agent"))]
 pub(crate) mod balancers;
+pub(crate) mod cases;
 pub(crate) mod flood;
 #[cfg(all(unix, feature = "agent"))]
 mod issuers;

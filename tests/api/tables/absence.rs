@@ -84,6 +84,7 @@ async fn the_end_of_an_isolation_is_an_event_and_every_change_of_who_counts_reac
 
 mod slow {
     use super::*;
+    use crate::support::cases;
 
     #[tokio::test(start_paused = true)]
     async fn a_report_from_before_an_absence_does_not_revive_a_dead_backend() -> Result<(), Error> {
@@ -138,7 +139,9 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn survivors_stop_waiting_for_a_dead_rack_after_a_minute_or_forget() -> Result<(), Error> {
-        for (all, left, sum) in [(2, 1, 100), (3, 1, 100), (6, 2, 200)] {
+        let racks = [(3, 1, 100), (2, 1, 100), (6, 2, 200)];
+        let count = if cases::all() { racks.len() } else { 1 };
+        for (all, left, sum) in racks.into_iter().take(count) {
             for forgets in [true, false] {
                 let found = after_the_death_of_most(all, left, forgets).await?;
                 assert_eq!(found, (sum, 100, 0), "{left} of {all}, forgets: {forgets}");
@@ -157,7 +160,7 @@ mod slow {
         fleet.until("the sum", |_| counters[0].sum("connections") == 10_400).await;
         fleet.crash(4);
         fleet.until("less the dead", |_| counters[0].sum("connections") == 400).await;
-        sleep(secs(3_600)).await;
+        sleep(secs(if cases::all() { 3_600 } else { 300 })).await;
         drains[1].start("web-1", order())?;
         fleet.until("it drains", |_| (0..4).all(|at| !drains[at].is_active("web-1"))).await;
         drains[..4].iter().try_for_each(|table| table.complete("web-1"))?;

@@ -118,12 +118,14 @@ async fn an_order_ends_wherever_and_however_it_was_given() -> Result<(), Error> 
 
 mod slow {
     use super::*;
+    use crate::support::cases;
 
     #[tokio::test(start_paused = true)]
-    async fn two_thousand_backends_are_drained_at_once() -> Result<(), Error> {
+    async fn many_backends_are_drained_at_once() -> Result<(), Error> {
         let nodes = TestCluster::start(3).await?;
         let fleets = attached(&nodes, Fleet::attach);
-        let names = || (0..2_000).map(|number| format!("web-{number}"));
+        let count = if cases::all() { 2_000 } else { 500 };
+        let names = || (0..count).map(|number| format!("web-{number}"));
         let balancers: Vec<_> = fleets.iter().map(|fleet| fleet.balancer("haproxy")).collect();
         for balancer in &balancers {
             tells(balancer, names().map(|name| (name, 1)));
@@ -134,7 +136,7 @@ mod slow {
         let none_sends =
             |_: &[Cluster]| fleets.iter().all(|fleet| names().all(|name| !fleet.takes_requests(name)));
         nodes.until("all know", none_sends).await;
-        assert!(!is_drained(&fleets[2], "web-1999"));
+        assert!(!is_drained(&fleets[2], &format!("web-{}", count - 1)));
         for balancer in &balancers {
             tells(balancer, names().map(|name| (name, 0)));
         }

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     agents::{Agent, Desk},
+    cases,
     ports::reserved_udp_port,
     wait::{LIMIT, Wait},
 };
@@ -30,8 +31,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 #[test]
 fn a_rolling_restart_of_agents_with_one_seed_loses_nothing() {
-    for size in [2, 3] {
-        roll(size);
+    roll(2);
+    if cases::all() {
+        roll(3);
     }
 }
 

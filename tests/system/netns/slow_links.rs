@@ -43,7 +43,7 @@ enum Link {
 }
 
 fn is_full_size() -> bool {
-    std::env::var_os("PHALANX_ALL_CASES").is_some()
+    crate::support::cases::all()
 }
 
 /// Answers this file's questions in a node's process.

@@ -170,7 +170,7 @@ mod slow {
             (world.settings.confirmations, world.settings.suspicion) = (0, Some(ms(500)));
             let nodes = settled(world, 8);
             world.half_connect(&nodes[5], 0.8);
-            world.run(secs(600));
+            world.run(secs(if cases::all() { 600 } else { 150 }));
             assert!(
                 nodes
                     .iter()
