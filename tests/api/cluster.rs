@@ -347,7 +347,7 @@ async fn handles_work_on_any_thread_without_a_runtime() {
 async fn a_subscriber_that_panics_or_blocks_harms_no_other() {
     let authority = authority();
     let cluster = started(node(&authority, "a", &[])).await;
-    cluster.subscribe(|_: &ClusterEvent| panic!("on purpose"));
+    cluster.subscribe(|event: &ClusterEvent| assert_ne!(event.kind, EventKind::StateChanged, "on purpose"));
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
     cluster.subscribe(move |_: &ClusterEvent| _ = gate.lock().unwrap().recv());
@@ -355,7 +355,8 @@ async fn a_subscriber_that_panics_or_blocks_harms_no_other() {
     for round in 0..3 {
         cluster.broadcast("routes", "x", &round).unwrap();
     }
-    until("the good one is told", || log.kinds().len() == 3).await;
+    let changes = || log.kinds().into_iter().filter(|kind| *kind == EventKind::StateChanged).count();
+    until("the good one is told", || changes() == 3).await;
     until("the panics are counted", || cluster.stats().subscriber_panics == 3).await;
     drop(open);
     cluster.stop().await.unwrap();
