@@ -85,6 +85,20 @@ pub(crate) fn without_settings(command: &mut Command) -> &mut Command {
     command
 }
 
+/// Raises the soft limit of open files to Linux's usual 1,024. The nodes of eight tests exceed the 256 of macOS.
+#[cfg(unix)]
+pub(crate) fn allow_open_files() {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+
+    const WANTED: u64 = 1_024;
+    let mut limit = getrlimit(Resource::Nofile);
+    let allowed = limit.maximum.map_or(WANTED, |maximum| maximum.min(WANTED));
+    if limit.current.is_some_and(|current| current < allowed) {
+        limit.current = Some(allowed);
+        setrlimit(Resource::Nofile, limit).unwrap();
+    }
+}
+
 /// The command that runs one test of this program in a process of its own.
 pub(crate) fn alone(test: &str) -> Command {
     alone_in(Command::new(env::current_exe().unwrap()), test)
