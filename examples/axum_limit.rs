@@ -78,34 +78,39 @@ mod tests {
         assert_eq!(grpc.headers()["grpc-status"], "8");
     }
 
-    #[tokio::test]
-    async fn three_servers_hold_one_limit_under_wrk() {
-        if Command::new("wrk").arg("-v").output().await.is_err() {
-            return skip::skip("wrk is not installed");
-        }
-        let fleet = TestCluster::start(3).await.unwrap();
-        let mut urls = Vec::new();
-        for limits in [0, 1, 2].map(|node| Limits::attach(&fleet[node]).unwrap()) {
-            assert!(limits.wait_ready(Duration::from_secs(60)).await);
-            urls.push(format!("http://{}/", serve(limits).await.unwrap()));
-        }
-        let begun = Instant::now();
-        let runs = urls.iter().map(|url| Command::new("wrk").args(["-t1", "-c8", "-d3s", url]).output());
-        let (mut sent, mut denied) = (0, 0);
-        for run in futures_util::future::join_all(runs).await {
-            let text = String::from_utf8(run.unwrap().stdout).unwrap();
-            for line in text.lines().map(str::trim) {
-                sent += line.split_once(" requests in").map_or(0, |(count, _)| count.parse::<u32>().unwrap());
-                denied += line
-                    .strip_prefix("Non-2xx or 3xx responses: ")
-                    .map_or(0, |count| count.parse::<u32>().unwrap());
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn three_servers_hold_one_limit_under_wrk() {
+            if Command::new("wrk").arg("-v").output().await.is_err() {
+                return skip::skip("wrk is not installed");
             }
+            let fleet = TestCluster::start(3).await.unwrap();
+            let mut urls = Vec::new();
+            for limits in [0, 1, 2].map(|node| Limits::attach(&fleet[node]).unwrap()) {
+                assert!(limits.wait_ready(Duration::from_secs(60)).await);
+                urls.push(format!("http://{}/", serve(limits).await.unwrap()));
+            }
+            let begun = Instant::now();
+            let runs = urls.iter().map(|url| Command::new("wrk").args(["-t1", "-c8", "-d3s", url]).output());
+            let (mut sent, mut denied) = (0, 0);
+            for run in futures_util::future::join_all(runs).await {
+                let text = String::from_utf8(run.unwrap().stdout).unwrap();
+                for line in text.lines().map(str::trim) {
+                    sent +=
+                        line.split_once(" requests in").map_or(0, |(count, _)| count.parse::<u32>().unwrap());
+                    denied += line
+                        .strip_prefix("Non-2xx or 3xx responses: ")
+                        .map_or(0, |count| count.parse::<u32>().unwrap());
+                }
+            }
+            // A quarter of the burst may pass without asking, and on a busy host the answers to all 24 connections may be late.
+            // Three separate limits would allow 1,200.
+            let (allowed, most) =
+                (f64::from(sent - denied), 100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64());
+            println!("{allowed} of {sent} allowed; at most {most:.0}");
+            assert!(denied > 0 && (200.0..=most).contains(&allowed));
         }
-        // A quarter of the burst may pass without asking, and on a busy host the answers to all 24 connections may be late.
-        // Three separate limits would allow 1,200.
-        let (allowed, most) =
-            (f64::from(sent - denied), 100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64());
-        println!("{allowed} of {sent} allowed; at most {most:.0}");
-        assert!(denied > 0 && (200.0..=most).contains(&allowed));
     }
 }

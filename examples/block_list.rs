@@ -129,7 +129,7 @@ async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
 }
 
 #[cfg(test)]
-mod tests {
+mod slow {
     #[tokio::test]
     async fn a_ban_reaches_all_proxies_and_a_later_one_and_then_ends() {
         super::story(std::time::Duration::from_secs(12)).await.unwrap();
