@@ -1,6 +1,7 @@
 //! Tests of whole nodes, with certificates and QUIC, on the in-memory network and paused time.
 
 mod absences;
+#[cfg(feature = "testing")]
 mod costs;
 mod links;
 mod long_jobs;
