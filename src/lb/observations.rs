@@ -222,7 +222,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     }
 
     fn retry(&mut self, write: &TableWrite) {
-        self.registers.retry(&write.key);
+        self.registers.retry(write);
     }
 
     fn unreadable(&self) -> u64 {

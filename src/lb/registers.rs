@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
+use super::pending_puts::PendingPuts;
 use super::small_map::SmallMap;
 use crate::util::sync::DeferredLogs;
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine};
@@ -75,6 +76,7 @@ pub(super) struct Registers<V> {
     dirty: BTreeSet<Arc<str>>,
     /// Keys withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
     withdrawn: BTreeSet<Arc<str>>,
+    pending_puts: PendingPuts<Arc<str>>,
     reading: u64,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
@@ -139,6 +141,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             ends: BTreeSet::new(),
             dirty: BTreeSet::new(),
             withdrawn: BTreeSet::new(),
+            pending_puts: PendingPuts::new(),
             reading: 0,
             linked: false,
             is_complete: false,
@@ -182,11 +185,15 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let record = change.record()?;
         let key = record.key.as_str();
         let own = record.source_node == self.me;
+        let is_put = matches!(change, StateChange::Put { .. });
+        if own && is_put {
+            self.pending_puts.end(key);
+        }
         if own && self.mine.contains_key(key) {
             return self.note_version(record);
         }
-        if !matches!(change, StateChange::Put { .. }) {
-            if own {
+        if !is_put {
+            if own && !self.pending_puts.contains(key) {
                 self.withdrawn.remove(key);
             }
             return self.remove(key, &record.source_node);
@@ -261,6 +268,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         self.reading += 1;
         self.linked = true;
         self.is_complete = false;
+        self.pending_puts.clear();
         if is_new {
             self.dirty.extend(self.mine.keys().cloned());
         }
@@ -269,6 +277,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// Ends a full read, drops the reports that it did not include, and returns their keys.
     pub(super) fn end_reading(&mut self) -> Vec<Arc<str>> {
         self.is_complete = true;
+        self.pending_puts.clear();
         self.withdrawn.retain(|key| self.dirty.contains(key));
         let me = &self.me;
         let mine = &self.mine;
@@ -377,7 +386,11 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         ended
     }
 
-    pub(super) fn retry(&mut self, key: &str) {
+    pub(super) fn retry(&mut self, write: &TableWrite) {
+        let key = write.key.as_str();
+        if write.value.is_some() {
+            self.pending_puts.end(key);
+        }
         self.dirty.insert(key.into());
     }
 
@@ -400,6 +413,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
                 options: Options { ttl, urgent },
                 version: None,
             });
+            if mine.is_some() && self.linked {
+                self.pending_puts.begin(key);
+            }
         }
         writes
     }

@@ -646,7 +646,7 @@ impl TableLogic for Drained {
     }
 
     fn retry(&mut self, write: &TableWrite) {
-        self.progress.retry(&write.key);
+        self.progress.retry(write);
     }
 
     fn unreadable(&self) -> u64 {
