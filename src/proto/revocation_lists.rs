@@ -101,7 +101,7 @@ pub(super) struct Lists {
 impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
-        self.cx.now = now;
+        self.enter(now);
         self.on_trust_changed();
         let is_news = self.lists.replace(lists);
         if is_news && !self.swim.leave.has_begun() {
@@ -111,7 +111,7 @@ impl Protocol {
 
     /// Takes the host's verdict on an `Output::List`.
     pub(crate) fn list_judged(&mut self, from: &NodeId, judged: ListVerdict, now: Now) {
-        self.cx.now = now;
+        self.enter(now);
         match judged {
             ListVerdict::News => self.cx.io.counters.lists_taken += 1,
             ListVerdict::Known => self.cx.io.counters.lists_known += 1,

@@ -87,7 +87,7 @@ impl Protocol {
         ticket: u64,
         now: Now,
     ) {
-        self.cx.now = now;
+        self.enter(now);
         let Some((source, epoch, seq, _)) = self.store.held(state_type, key) else {
             let holders = Holders { lacking: self.alive(), ..Holders::default() };
             self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });

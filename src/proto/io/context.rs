@@ -16,7 +16,7 @@ pub(in crate::proto) struct Context {
     pub(in crate::proto) io: Io,
     pub(in crate::proto) members: Members,
     pub(in crate::proto) config: ProtocolConfig,
-    /// The clocks at the input that is being handled. Each entry point sets it before it calls a rule that reads it.
+    /// The clocks at the input that is being handled. Each entry point sets it through `Protocol::enter`.
     pub(in crate::proto) now: Now,
 }
 

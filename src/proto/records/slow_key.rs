@@ -222,7 +222,7 @@ impl Protocol {
 
     /// Takes the next record for the host to sign, one at a time. The host answers with `record_signed`.
     pub(crate) fn record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
-        self.cx.now = now;
+        self.enter(now);
         let queue = &mut self.signatures.queue;
         if queue.entries.is_empty() || queue.signing.is_some() {
             return None;

@@ -5,10 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::{
-    Error, EventKind, NodeStatus, ProbeOutcome,
+    Error, EventKind, NodeStatus, ProbeOutcome, StateType,
     proto::{
-        Output, Protocol,
+        Now, Output, Protocol,
         membership::table::claims::{ClaimOrigin, ClaimOutcome},
+        revocation_lists::ListVerdict,
         testing::support::*,
     },
     wire::{
@@ -364,6 +365,32 @@ fn a_paused_process_does_not_blame_its_peers_for_the_silence() {
     a.handle_timeout(at(60_000));
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
     assert_eq!(a.counters().late_wakeups, 1);
+}
+
+#[test]
+fn a_pause_is_noticed_by_whichever_input_comes_first() {
+    type Input = fn(&mut Protocol, Now);
+    let inputs: [(&str, Input); 7] = [
+        ("confirm", |a, now| a.confirm(&StateType::DRAIN, "x", Duration::ZERO, 1, now)),
+        ("set_tags", |a, now| a.set_tags([("rack".into(), "7".into())].into(), now)),
+        ("forget", |a, now| drop(a.forget(&id("c"), now))),
+        ("survey_roles", |a, now| drop(a.survey_roles(now))),
+        ("record_to_sign", |a, now| drop(a.record_to_sign(now))),
+        ("take_lists", |a, now| a.take_lists(Vec::new(), now)),
+        ("list_judged", |a, now| a.list_judged(&id("c"), ListVerdict::Known, now)),
+    ];
+    let mut unnoticed = Vec::new();
+    for (name, input) in inputs {
+        let mut a = a_knowing_b(0);
+        accuse(&mut a, 0, false, "c", 10);
+        input(&mut a, at(60_000));
+        if a.counters().late_wakeups == 0 {
+            unnoticed.push(name);
+        }
+        a.handle_timeout(at(60_000));
+        assert_eq!((status(&a), a.counters().late_wakeups), (Some(NodeStatus::Suspect), 1), "{name}");
+    }
+    assert_eq!(unnoticed, [""; 0]);
 }
 
 #[test]

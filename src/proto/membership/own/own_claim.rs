@@ -148,7 +148,7 @@ impl Protocol {
 
     /// Replaces this node's tags, which the caller has checked.
     pub(crate) fn set_tags(&mut self, tags: BTreeMap<String, String>, now: Now) {
-        self.cx.now = now;
+        self.enter(now);
         debug_assert!(limits::check_tags(&tags).is_ok());
         if self.cx.members.me().body.tags == tags {
             return;

@@ -92,7 +92,7 @@ impl Protocol {
     }
 
     pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
-        self.cx.now = now;
+        self.enter(now);
         let known = self.cx.members.get(node);
         let Some(member) = known.filter(|m| {
             *node != self.me && m.is_forgettable(self.swim.lost.contains_member(&self.cx.members, node))

@@ -61,7 +61,7 @@ fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
 impl Protocol {
     /// Searches for orphans first, so that an order of the last second is not overlooked.
     pub(crate) fn survey_roles(&mut self, now: Now) -> RolesStatus {
-        self.cx.now = now;
+        self.enter(now);
         self.find_orphans();
         let Self { guard, store, .. } = &*self;
         let members = &self.cx.members;
