@@ -165,6 +165,27 @@ async fn after_a_restart_a_repeated_drain_is_no_news_and_an_order_has_its_own_au
     assert_eq!(orders(), ["a", "b", "c"].map(|name| format!("undrain {name}, by bob, at lb-1")));
 }
 
+#[tokio::test]
+async fn a_trial_drain_says_once_that_its_balancers_only_observe() {
+    let desk = Desk::new();
+    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+    let mut agents: Vec<Agent> = Vec::new();
+    for name in ["lb-1", "lb-2"] {
+        let seeds: Vec<_> = agents.iter().map(|agent| &agent.address).collect();
+        let tables = format!("observe = true\n[[template]]\nsource = 'list.tmpl'\ntarget = '{name}.list'");
+        desk.configure(name, &format!("bind-port = 0\nseeds = {seeds:?}"), &tables);
+        agents.push(desk.start_configured(name).await);
+    }
+    order(&desk, &agents[0], "backends add web-1 10.0.0.1:80");
+    order(&desk, &agents[0], "backends add web-2 10.0.0.2:80");
+    until("both balancers have it", || {
+        desk.ok(&agents[0], &["backends", "show", "web-1"]).matches("/template").count() >= 2
+    })
+    .await;
+    let said = desk.ok(&agents[0], &["drain", "web-1"]);
+    assert!(said.contains("waiting for lb-1, lb-2; at each of them, the balancer only observes\n"), "{said}");
+}
+
 mod slow {
     use super::*;
 

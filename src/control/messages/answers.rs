@@ -410,7 +410,35 @@ impl DrainProgress {
         };
         let ending = if self.open == 1 { "" } else { "s" };
         let text = format!("{} connection{ending} open; waiting for {awaited}", self.open);
-        self.held_by.iter().fold(text, |text, (node, why)| format!("{text}; at {node}, {why}"))
+        text + &self.clauses(&self.held_by)
+    }
+
+    /// Like [`still_open`](Self::still_open), with the causes of unknown answers.
+    #[must_use]
+    pub fn still_open_or_unknown(&self) -> String {
+        self.still_open() + &self.clauses(&self.unknown)
+    }
+
+    /// Gives each reason once, with its nodes.
+    fn clauses(&self, reasons: &BTreeMap<NodeId, String>) -> String {
+        let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
+        for (node, why) in reasons {
+            match groups.iter_mut().find(|(known, _)| known == why) {
+                Some((_, nodes)) => nodes.push(node.as_str()),
+                None => groups.push((why, vec![node.as_str()])),
+            }
+        }
+        let mut text = String::new();
+        for (why, nodes) in groups {
+            let are_all = self.waiting_for.iter().map(NodeId::as_str).eq(nodes.iter().copied());
+            let place = match nodes[..] {
+                [node] => node.into(),
+                _ if are_all => "each of them".into(),
+                _ => format!("each of {}", nodes.join(", ")),
+            };
+            text.extend(["; at ", &place, ", ", why]);
+        }
+        text
     }
 
     /// The ways in which the nodes' confirmations prove less than usual.
@@ -612,6 +640,31 @@ impl SourceState {
             Self::Standby => "standby",
             Self::Failing => "failing",
             Self::Unable => "unable",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_gives_each_reason_once() {
+        for (reasons, clauses) in [
+            (json!({ "a": "x" }), "; at a, x"),
+            (json!({ "a": "x", "b": "y", "c": "x" }), "; at each of a, c, x; at b, y"),
+            (json!({ "a": "x", "b": "x", "c": "x" }), "; at each of them, x"),
+        ] {
+            for field in ["held_by", "unknown"] {
+                let progress = json!({ "waiting_for": ["a", "b", "c"], field: reasons });
+                let progress: DrainProgress = serde_json::from_value(progress).unwrap();
+                assert_eq!(
+                    progress.still_open_or_unknown(),
+                    format!("0 connections open; waiting for a, b, c{clauses}")
+                );
+            }
         }
     }
 }

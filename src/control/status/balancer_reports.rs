@@ -7,7 +7,9 @@ use tokio::{sync::Mutex, time::Instant};
 use crate::{
     DirectFault, Error, NodeId,
     control::messages::answers::{AtBalancer, UnreadBalancer},
-    lb::{BalancerCondition, BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused},
+    lb::{
+        BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused, steering::hold_of_all_drains,
+    },
     util::clock,
 };
 
@@ -70,8 +72,7 @@ impl BalancerReports {
     /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may lag behind this.
     pub(in crate::control) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
         let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
-        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
-        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why)
+        statuses.find_map(|status| hold_of_all_drains(status.condition))
     }
 
     pub(in crate::control) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {

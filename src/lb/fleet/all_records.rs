@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use super::Fleet;
 use super::own_record::BalancerRecord;
-use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
-use crate::lb::{BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables};
+use crate::lb::external::{Unused, UnusedCause};
+use crate::lb::{
+    BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables, steering::hold_of_all_drains,
+};
 use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn};
 
 /// A member that has a record, or may have a balancer.
@@ -78,8 +80,7 @@ impl BalancerRecords {
     /// Says why a node's balancers obey no order, if the node observes or is frozen.
     pub(crate) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
         let mut statuses = self.0.get(node)?.last.as_ref()?.balancers.values();
-        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
-        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why.clone())
+        statuses.find_map(|status| hold_of_all_drains(status.condition))
     }
 
     /// The pools in which no backend takes requests at some live node.

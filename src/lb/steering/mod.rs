@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::Duration};
 
 pub(super) use self::member::pools_of;
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::outcome::hold_of_all_drains;
 pub(crate) use self::{
     fact::Fact,
     floor::{BackendCounts, StateInPool},

@@ -128,6 +128,19 @@ impl Steered {
 }
 
 const FROZEN: &str = "the balancer is frozen";
+const OBSERVES: &str = "the balancer only observes";
+
+/// The reason that a balancer in this condition gives for holding any drain; `None` if it may obey.
+#[cfg(all(feature = "control", unix))]
+pub(crate) fn hold_of_all_drains(condition: crate::lb::BalancerCondition) -> Option<String> {
+    use crate::lb::BalancerCondition::{Frozen, Observing};
+
+    match condition {
+        Observing => Some(OBSERVES.into()),
+        Frozen => Some(FROZEN.into()),
+        _ => None,
+    }
+}
 
 fn pool_named(pool: &str) -> String {
     if pool.is_empty() {
@@ -175,7 +188,7 @@ impl Steering {
         steered.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
         steered.drain_hold = match &steered.hold {
             _ if !wanted.is_drained => None,
-            _ if self.rules.observe => Some("the balancer only observes".into()),
+            _ if self.rules.observe => Some(OBSERVES.into()),
             _ if member.obeyed.is_drained => None,
             Some(hold) if !is_undecided => Some(hold.why.clone()),
             _ => Some("the node has not synced yet".into()),

@@ -133,8 +133,7 @@ fn field_text(name: &str, value: String) -> String {
 pub(super) fn show_progress(item: Value, json: bool) {
     let progress: DrainProgress = serde_json::from_value(item).unwrap_or_default();
     if !json && stderr().is_terminal() && progress.state == DrainState::Draining {
-        let unknown = progress.unknown.iter().map(|(node, why)| format!("; at {node}, {why}"));
-        eprintln!("{}", clean(&(progress.still_open() + &unknown.collect::<String>())));
+        eprintln!("{}", clean(&progress.still_open_or_unknown()));
     }
 }
 
