@@ -63,7 +63,10 @@ async fn a_program_opens_the_socket_and_the_commands_work_there() {
     let ended = ended.await.unwrap();
     assert_eq!(
         (ended.code, ended.out.as_str()),
-        (Some(0), "web-1 is drained: no balancer has a connection left\n")
+        (
+            Some(0),
+            "web-1 is drained: no balancer has a connection left in use; a program may keep idle ones\n"
+        )
     );
     assert!(fleet.view("web-1").why.starts_with("kernel update"), "to wait again gives no new order");
 

@@ -351,6 +351,7 @@ pub(super) async fn report(
         order: view.orders.last().map(readable_as),
         other_orders: view.orders.iter().rev().skip(1).map(readable_as).collect(),
         served_by,
+        may_keep_idle: view.nodes.values().any(|node| node.counts_requests),
         balancers,
     }
 }

@@ -460,6 +460,9 @@ pub struct DrainReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_orders: Vec<OrderPart>,
     pub served_by: usize,
+    /// A program has confirmed by its count of requests, and may keep idle connections.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_keep_idle: bool,
     /// The balancers that are waited for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balancers: Option<Vec<AtBalancer>>,

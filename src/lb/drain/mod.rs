@@ -184,6 +184,7 @@ pub struct Order {
 /// One node's progress with a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about a node")]
 pub struct NodeProgress {
     /// The node's zone.
     pub zone: Option<String>,
@@ -209,6 +210,9 @@ pub struct NodeProgress {
     /// The reason why `done` proves less than usual at a balancer of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caveat: Option<String>,
+    /// The node is `done` by its program's count of requests. The program may keep idle connections to the target.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub counts_requests: bool,
 }
 
 /// A target's drain orders and the nodes' progress.

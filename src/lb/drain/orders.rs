@@ -27,6 +27,7 @@ const OF_NODE: &str = "#balancers";
 /// A node's progress report for a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields of a record that all releases read")]
 pub(crate) struct Progress {
     /// The order reported on; `None` if the report only sets `apart`.
     order: Option<String>,
@@ -49,6 +50,9 @@ pub(crate) struct Progress {
     /// The reason why `done` proves less than usual.
     #[serde(skip_serializing_if = "Option::is_none")]
     caveat: Option<String>,
+    /// The node's program counts requests to the target, and not connections.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    counts_requests: bool,
     /// In a node's report on itself, the only pools that its balancers can serve.
     #[serde(skip_serializing_if = "Option::is_none")]
     pools: Option<BTreeSet<String>>,
@@ -284,7 +288,8 @@ impl Drained {
                 let old_worker = self.locals.note_on(target, |view| &view.old_workers);
                 let caveat = self.locals.note_on(target, |view| &view.caveats);
                 let counted = Progress { order, open, done, outlasts: !done, ..Progress::default() };
-                (Progress { held, unknown, old_worker, caveat, ..counted }, Use::Has)
+                let counts_requests = done && self.locals.program.counted(target).is_some();
+                (Progress { held, unknown, old_worker, caveat, counts_requests, ..counted }, Use::Has)
             }
         };
         self.uses.insert(Arc::clone(target), used);
@@ -540,6 +545,7 @@ impl Drained {
                 unknown: None,
                 old_worker: None,
                 caveat: None,
+                counts_requests: done && progress.counts_requests,
             };
             if of_order {
                 view.open = view.open.saturating_add(progress.open);

@@ -175,6 +175,12 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
         (DrainAnswer::Drained, _) if one.served_by == 0 => {
             format!("{backend} is drained: no balancer has it")
         }
+        // Scripts search for the usual sentence, so this one begins with it.
+        (DrainAnswer::Drained, _) if one.may_keep_idle => {
+            format!(
+                "{backend} is drained: no balancer has a connection left in use; a program may keep idle ones"
+            )
+        }
         (DrainAnswer::Drained, _) => format!("{backend} is drained: no balancer has a connection left"),
         (DrainAnswer::Unknown { because, .. }, _) if progress.unknown.is_empty() => {
             return vec![format!("{backend} is not known to be drained: {because}")];
