@@ -8,6 +8,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::{
     issuer::Issuer,
+    refusal::IssuerRefusal,
     token::{TokenInfo, is_of_group},
     token_uses::TokenUses,
 };
@@ -26,11 +27,6 @@ use crate::{
     },
 };
 
-/// The reason for refusing a revoked token or certificate. Clients of all versions act on these words.
-pub(crate) const REVOKED: &str = "it was revoked";
-/// Begins the reason for refusing a signing request. An issuer checks that last, so the token itself is good.
-pub(crate) const FAULTY_REQUEST: &str = "its signing request is faulty";
-
 /// A new certificate.
 pub(crate) struct Granted {
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -43,7 +39,7 @@ pub(crate) struct Granted {
 #[derive(Debug)]
 pub(crate) enum Denied {
     /// Asking again changes nothing.
-    Final(String),
+    Final(IssuerRefusal),
     /// The issuer is at fault, and may recover.
     Failed(String),
 }
@@ -51,7 +47,12 @@ pub(crate) enum Denied {
 impl Denied {
     /// Whether the client will read the refusal as a revocation, which the answer must then prove.
     pub(crate) fn is_revocation(&self) -> bool {
-        matches!(self, Self::Final(reason) if reason == REVOKED)
+        matches!(self, Self::Final(IssuerRefusal::Revoked))
+    }
+
+    /// A final refusal whose reason the client only shows.
+    fn because(reason: String) -> Self {
+        Self::Final(IssuerRefusal::Other(reason))
     }
 }
 
@@ -107,13 +108,13 @@ impl Issuer {
     ) -> Result<Granted, Denied> {
         let path = trust.validate(chain, Role::Signer, unix_time(now), None).map_err(|rejection| {
             Denied::Final(if rejection.kind == RejectionKind::Revoked {
-                REVOKED.into()
+                IssuerRefusal::Revoked
             } else {
-                rejection.reason
+                IssuerRefusal::Other(rejection.reason)
             })
         })?;
         if let Ok((token, facts)) = TokenInfo::read(&chain[0]) {
-            self.check_token(trust, &token, &facts, now).map_err(Denied::Final)?;
+            self.check_token(trust, &token, &facts, now).map_err(Denied::because)?;
             self.check_grants(&token.grants)?;
             return self.enrol(trust, uses, &token, csr, now);
         }
@@ -129,7 +130,7 @@ impl Issuer {
         if own.covers(wanted) {
             return Ok(());
         }
-        Err(Denied::Final(format!(
+        Err(Denied::because(format!(
             "it needs an issuer that may grant {wanted}, and this one may grant {own}"
         )))
     }
@@ -166,7 +167,7 @@ impl Issuer {
         csr: &[u8],
         now: SystemTime,
     ) -> Result<Granted, Denied> {
-        let key = key_of(csr).map_err(|text| Denied::Final(format!("{FAULTY_REQUEST}: {text}")))?;
+        let key = key_of(csr).map_err(|text| Denied::Final(IssuerRefusal::FaultyRequest(text)))?;
         let node = token.node_for(key.der_bytes());
         let enrolled = Enrolled { node: node.as_str(), token: &token.serial, since: seconds(token.since) };
         let name =
@@ -175,10 +176,10 @@ impl Issuer {
         match uses.take(token, key.der_bytes()) {
             Ok(true) => Ok(Granted { chain, node, token: Some(token.serial.clone()) }),
             Ok(false) if token.is_group => {
-                Err(Denied::Final(format!("it is used up: it has enrolled {} nodes", token.uses)))
+                Err(Denied::because(format!("it is used up: it has enrolled {} nodes", token.uses)))
             }
             Ok(false) => {
-                Err(Denied::Final(format!("it was used already: it has enrolled {node} with another key")))
+                Err(Denied::because(format!("it was used already: it has enrolled {node} with another key")))
             }
             Err(error) => {
                 Err(Denied::Failed(format!("it cannot record the token's use in its state-dir ({error})")))
@@ -195,8 +196,8 @@ impl Issuer {
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Granted, Denied> {
-        let refuse = |text: &str| Denied::Final(text.into());
-        let name = trust.name_in(leaf).map_err(Denied::Final)?;
+        let refuse = |text: &str| Denied::because(text.into());
+        let name = trust.name_in(leaf).map_err(Denied::because)?;
         // The root revokes its own certificates by serial number, which a renewal would escape.
         let (enrolled, node) = match (path.leaf.marks.enrolled(), &name.node) {
             (Some(enrolled), Some(node))
@@ -238,7 +239,7 @@ fn accepted(
     match trust.judge(&chain, Role::Dialler, unix_time(now)) {
         Ok(_) => Ok(chain),
         Err(rejection) if rejection.kind == RejectionKind::Revoked => {
-            Err(Denied::Final("its node id was revoked after the token was made, or the issuer was".into()))
+            Err(Denied::because("its node id was revoked after the token was made, or the issuer was".into()))
         }
         Err(rejection) => Err(Denied::Failed(rejection.reason)),
     }

@@ -93,7 +93,7 @@ impl Office {
         let uses = TokenUses::open(&self.dir.join(format!("uses-{issuer}")), now).unwrap();
         match self.issuers[issuer].decide(&trust, &uses, (chain, csr), now) {
             Ok(granted) => Ok(bytes(&granted.chain)),
-            Err(Denied::Final(reason)) => Err(reason),
+            Err(Denied::Final(reason)) => Err(reason.to_string()),
             Err(Denied::Failed(reason)) => panic!("{reason}"),
         }
     }

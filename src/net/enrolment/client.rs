@@ -23,7 +23,7 @@ use crate::{
     Error,
     identity::{
         Role,
-        enrolment::{decision::REVOKED, issuer_check::Applicant},
+        enrolment::{issuer_check::Applicant, refusal::IssuerRefusal},
     },
     net::tls::{self, HandshakeSide},
     util::{clock, shown::one_line, sync::lock},
@@ -44,8 +44,8 @@ const CLOSING: Duration = Duration::from_millis(5);
 /// The reason why one issuer gave no certificate.
 #[derive(Debug)]
 pub(crate) enum Miss {
-    /// The issuer's final refusal, as a clause about the client's token or certificate.
-    Refused(String),
+    /// The issuer's final refusal, other than for a revocation.
+    Refused(IssuerRefusal),
     /// The issuer says that the token or certificate was revoked. It has sent these revocation lists as proof, unless it
     /// is of 0.1.2 or earlier.
     Revoked(Vec<Bytes>),
@@ -205,7 +205,7 @@ async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<Enr
     let bytes = bytes.await.ok_or_else(|| match connection.close_reason() {
         // A client's handshake ends before the server has checked its certificate. TLS alerts have these codes.
         Some(quinn::ConnectionError::ConnectionClosed(close)) if u64::from(close.error_code) >> 8 == 1 => {
-            Miss::Refused("the issuer does not trust its root".into())
+            Miss::Refused(IssuerRefusal::Other("the issuer does not trust its root".into()))
         }
         reason => {
             Miss::Lost(reason.map_or_else(|| "the answer was cut off".into(), |it| one_line(&it.to_string())))
@@ -215,8 +215,10 @@ async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<Enr
         codec::decode(&bytes).map_err(|_| Miss::Lost("its answer cannot be read".into()))?;
     match (answer.chain.is_empty(), answer.is_final) {
         (false, _) => Ok(answer),
-        (true, true) if answer.reason == REVOKED => Err(Miss::Revoked(answer.lists)),
-        (true, true) => Err(Miss::Refused(one_line(&answer.reason))),
+        (true, true) => match IssuerRefusal::parse(&one_line(&answer.reason)) {
+            IssuerRefusal::Revoked => Err(Miss::Revoked(answer.lists)),
+            refusal => Err(Miss::Refused(refusal)),
+        },
         // It may have failed after it had recorded the key.
         (true, false) => Err(Miss::Lost(one_line(&answer.reason))),
     }

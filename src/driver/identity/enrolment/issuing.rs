@@ -178,7 +178,7 @@ impl Issuing {
 
     fn refuse(&self, remote: SocketAddr, request: &EnrolRequest, denied: Denied) -> EnrolAnswer {
         let (is_final, reason) = match denied {
-            Denied::Final(reason) => (true, reason),
+            Denied::Final(reason) => (true, reason.to_string()),
             Denied::Failed(reason) => (false, reason),
         };
         let due =

@@ -33,9 +33,9 @@ use crate::{
         FilePaths, Policy,
         enrolment::{
             contacts::Contacts,
-            decision::REVOKED,
             host_files::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
             issuer::TAG,
+            refusal::IssuerRefusal,
         },
     },
     net::{
@@ -313,7 +313,9 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
         let (reason, then) = match miss {
             Miss::Unusable(error) => return error,
             Miss::Refused(reason) => (format!("{reason} (says the issuer at {address})"), remedy_if_refused),
-            Miss::Revoked(_) => (format!("{REVOKED} (says the issuer at {address})"), remedy_if_refused),
+            Miss::Revoked(_) => {
+                (format!("{} (says the issuer at {address})", IssuerRefusal::Revoked), remedy_if_refused)
+            }
             Miss::Lost(reason) => (
                 format!("the issuer at {address} gave no certificate: {reason}"),
                 "try again; the key is kept for that",

@@ -9,9 +9,9 @@ use crate::{
     Error, Identity,
     identity::enrolment::{
         contacts::Contacts,
-        decision::FAULTY_REQUEST,
         host_files::{NEW_TOKEN, Newcomer},
         issuer_check::Applicant,
+        refusal::IssuerRefusal,
     },
     net::enrolment::client::{Miss, Round, ask_all},
     wire::enrolment::EnrolRequest,
@@ -23,8 +23,7 @@ const STRAGGLERS: Duration = Duration::from_secs(1);
 /// The reason why a new host could not enrol now. Only a real request shows whether its token is used up.
 pub(crate) fn refusal_of_token(newcomer: &Newcomer) -> Option<Error> {
     let round = ask(newcomer.applicant(), newcomer.issuers())?;
-    let is_taken = |miss: &Miss| matches!(miss, Miss::Refused(reason) if reason.starts_with(FAULTY_REQUEST));
-    if round.misses.iter().any(|(_, miss)| is_taken(miss)) {
+    if round.misses.iter().any(|(_, miss)| matches!(miss, Miss::Refused(IssuerRefusal::FaultyRequest(_)))) {
         return None;
     }
     Some(failure(format!("token for {}", newcomer.token().info().name), round.misses, NEW_TOKEN))

@@ -1,0 +1,56 @@
+//! An issuer's final refusal. The wire carries it as a text, and clients of all releases act on two of those texts.
+
+use std::fmt;
+
+const REVOKED: &str = "it was revoked";
+const FAULTY_REQUEST: &str = "its signing request is faulty: ";
+
+/// The reason for a final refusal. It displays as on the wire: a clause about the client's token or certificate.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum IssuerRefusal {
+    Revoked,
+    /// The signing request has this fault. An issuer checks the request last, so the token itself is good.
+    FaultyRequest(String),
+    /// A reason that is only shown.
+    Other(String),
+}
+
+impl IssuerRefusal {
+    /// Reads the reason in an issuer's answer.
+    pub(crate) fn parse(reason: &str) -> Self {
+        if reason == REVOKED {
+            return Self::Revoked;
+        }
+        match reason.strip_prefix(FAULTY_REQUEST) {
+            Some(fault) => Self::FaultyRequest(fault.into()),
+            None => Self::Other(reason.into()),
+        }
+    }
+}
+
+impl fmt::Display for IssuerRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Revoked => f.write_str(REVOKED),
+            Self::FaultyRequest(fault) => write!(f, "{FAULTY_REQUEST}{fault}"),
+            Self::Other(reason) => f.write_str(reason),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_the_text_that_all_releases_read() {
+        for (text, refusal) in [
+            ("it was revoked", IssuerRefusal::Revoked),
+            ("its signing request is faulty: empty", IssuerRefusal::FaultyRequest("empty".into())),
+            ("it was revoked, perhaps", IssuerRefusal::Other("it was revoked, perhaps".into())),
+        ] {
+            assert_eq!(refusal.to_string(), text);
+            assert_eq!(IssuerRefusal::parse(text), refusal);
+        }
+    }
+}
