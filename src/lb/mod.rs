@@ -74,6 +74,8 @@ pub(crate) mod circuit_breaker;
 pub(crate) mod conntrack;
 pub(crate) mod counters;
 pub(crate) mod drain;
+#[cfg(all(feature = "control", unix))]
+pub(crate) mod drain_author;
 mod error_streak;
 mod failure_rate;
 pub(crate) mod fleet;

@@ -14,13 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Holders, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState,
-    lb::Order,
+    lb::{Order, drain_author::DrainAuthor},
     types::built_in::BuiltIn,
     util::shown::{bare, listed},
 };
 
-/// The author of a roll's orders is this text and its id. No user's name has a space.
-const AUTHOR: &str = "roll ";
 /// A claim expires, so that a roll whose agent is gone does not keep its pools for ever.
 pub(crate) const LASTS: Duration = Duration::from_secs(30);
 pub(crate) const RENEW_AFTER: Duration = Duration::from_secs(10);
@@ -115,12 +113,11 @@ impl RollClaim {
     /// The author of the roll's drains. It has the roll's id, because an operator's drain writes the standing orders again
     /// under new ids.
     pub(crate) fn author(&self) -> String {
-        let Self { id, who, .. } = self;
-        if who.is_empty() { format!("{AUTHOR}{id}") } else { format!("{AUTHOR}{id} of {who}") }
+        DrainAuthor::Roll { id: &self.id, user: &self.who }.to_string()
     }
 
     pub(crate) fn has_given(&self, order: &Order) -> bool {
-        roll_id(order) == Some(&self.id)
+        matches!(DrainAuthor::of(order), DrainAuthor::Roll { id, .. } if id == self.id)
     }
 
     /// Names the roll with its progress: `roll 3fa2c1d0 of alice at ops-1 is at web-2 in pool web (2 of 4): v2`.
@@ -147,9 +144,5 @@ impl fmt::Display for RollClaim {
 }
 
 pub(crate) fn is_of_roll(order: &Order) -> bool {
-    roll_id(order).is_some()
-}
-
-fn roll_id(order: &Order) -> Option<&str> {
-    order.drain.who.strip_prefix(AUTHOR)?.split(' ').next()
+    matches!(DrainAuthor::of(order), DrainAuthor::Roll { .. })
 }

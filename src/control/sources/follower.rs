@@ -11,7 +11,6 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::AUTHOR;
 use crate::{
     Error, StateType,
     control::{
@@ -23,6 +22,7 @@ use crate::{
     lb::{
         BackendState, Drain, DrainState, Fleet,
         backends::EntryOwner,
+        drain_author::DrainAuthor,
         fleet::{FloorAnswers, PoolChange},
     },
     util::{clock, shown},
@@ -51,7 +51,7 @@ impl SourceFollower {
         Self {
             service: service.clone(),
             owner: EntryOwner::Source(name.into()),
-            author: format!("{AUTHOR}{name}"),
+            author: DrainAuthor::Source(name).to_string(),
             drain_timeout,
             draining: BTreeMap::new(),
             lingering: BTreeMap::new(),

@@ -7,12 +7,9 @@ mod follower;
 
 pub(super) use self::claims::{list, running, troubles, without_grant};
 pub use self::{claims::SourceCandidate, follower::SourceFollower};
-use crate::lb::Order;
-
-/// The author of a source's orders is this text and its name. No user's name has a space.
-const AUTHOR: &str = "source ";
+use crate::lb::{Order, drain_author::DrainAuthor};
 
 /// Whether a source has given a drain, and so will cancel it.
 pub(super) fn has_given(order: &Order) -> bool {
-    order.drain.who.starts_with(AUTHOR)
+    matches!(DrainAuthor::of(order), DrainAuthor::Source(_))
 }

@@ -1,0 +1,64 @@
+//! The author of a drain. An order has it as the text `who`, whose forms all releases read.
+
+use std::fmt;
+
+use super::Order;
+
+// No user's name has a space, so none begins like these.
+const ROLL: &str = "roll ";
+const SOURCE: &str = "source ";
+
+/// The author of a drain, which decides who may end it. It displays as the order's `who`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DrainAuthor<'a> {
+    /// A roll, and the user who runs it. That name may be empty.
+    Roll { id: &'a str, user: &'a str },
+    /// The source of backends with this name.
+    Source(&'a str),
+    /// A person or a program.
+    Other(&'a str),
+}
+
+impl<'a> DrainAuthor<'a> {
+    pub(crate) fn of(order: &'a Order) -> Self {
+        Self::parse(&order.drain.who)
+    }
+
+    fn parse(who: &'a str) -> Self {
+        if let Some(roll) = who.strip_prefix(ROLL) {
+            let (id, rest) = roll.split_once(' ').unwrap_or((roll, ""));
+            return Self::Roll { id, user: rest.strip_prefix("of ").unwrap_or(rest) };
+        }
+        who.strip_prefix(SOURCE).map_or(Self::Other(who), Self::Source)
+    }
+}
+
+impl fmt::Display for DrainAuthor<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Roll { id, user: "" } => write!(f, "{ROLL}{id}"),
+            Self::Roll { id, user } => write!(f, "{ROLL}{id} of {user}"),
+            Self::Source(name) => write!(f, "{SOURCE}{name}"),
+            Self::Other(who) => f.write_str(who),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_author_has_the_text_that_all_releases_read() {
+        for (who, author) in [
+            ("roll 0a1b", DrainAuthor::Roll { id: "0a1b", user: "" }),
+            ("roll 0a1b of alice", DrainAuthor::Roll { id: "0a1b", user: "alice" }),
+            ("source web", DrainAuthor::Source("web")),
+            ("roll", DrainAuthor::Other("roll")),
+            ("", DrainAuthor::Other("")),
+        ] {
+            assert_eq!(author.to_string(), who);
+            assert_eq!(DrainAuthor::parse(who), author);
+        }
+    }
+}
