@@ -189,7 +189,7 @@ fn add_syntax_faults(source: &Source<'_>, errors: &[toml::de::Error], faults: &m
         let (line, remedy) = if may_be_key || source.may_be_header(at) {
             (shown::HIDDEN.into(), "correct the line".into())
         } else {
-            (shown::quoted(line), syntax::remedy(line, &fault))
+            (shown::quoted(line), syntax::remedy(line, syntax::SyntaxFault::of(error)))
         };
         faults.add(place.as_str(), line, fault, remedy);
         reported.push(place);

@@ -69,8 +69,22 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     None
 }
 
-/// The remedy for a line with a syntax error. `fault` is the parser's message, since its errors have no kinds.
-pub(super) fn remedy(line: &str, fault: &str) -> String {
+/// The kind of a syntax error, as far as its line does not show it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyntaxFault {
+    DuplicateKey,
+    Other,
+}
+
+impl SyntaxFault {
+    /// Reads the parser's message, since its errors have no kinds.
+    pub(super) fn of(error: &toml::de::Error) -> Self {
+        if error.message().contains("duplicate key") { Self::DuplicateKey } else { Self::Other }
+    }
+}
+
+/// The remedy for a line with a syntax error.
+pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
     const INVISIBLE: [char; 6] = ['\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}'];
     const CURLY: [char; 9] = ['“', '”', '„', '‟', '«', '»', '‘', '’', '´'];
 
@@ -83,7 +97,7 @@ pub(super) fn remedy(line: &str, fault: &str) -> String {
         "use straight quotes: \""
     } else if line.contains(INVISIBLE) {
         "type the line again: it has a character that cannot be seen"
-    } else if fault.contains("duplicate key") {
+    } else if fault == SyntaxFault::DuplicateKey {
         "leave one of the two out; each key and table may appear only once"
     } else if value.is_empty() && key.contains(':') {
         "write = between a setting and its value"

@@ -186,6 +186,16 @@ async fn a_trial_drain_says_once_that_its_balancers_only_observe() {
     assert!(said.contains("waiting for lb-1, lb-2; at each of them, the balancer only observes\n"), "{said}");
 }
 
+#[tokio::test]
+async fn an_unknown_request_or_field_is_refused_in_the_words_that_later_commands_recognise() {
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    for request in [json!({ "command": "later" }), json!({ "command": "freeze", "later": true })] {
+        let answer = agent.connect().ask(&request);
+        assert!(answer["error"].as_str().unwrap().starts_with("no request: unknown "), "{answer}");
+    }
+}
+
 mod slow {
     use super::*;
 

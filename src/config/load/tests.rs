@@ -540,3 +540,11 @@ fn an_interval_with_a_unit_gets_a_remedy_that_works() {
         2_000
     );
 }
+
+#[test]
+fn the_parsers_error_for_a_duplicate_key_or_table_is_recognised() {
+    for text in ["[cluster]\nzone = 'a'\nzone = 'b'", "[cluster]\n[cluster]"] {
+        let faults = faults(Config::from_toml(text));
+        assert!(faults[0].ends_with("may appear only once"), "{faults:?}");
+    }
+}

@@ -208,19 +208,35 @@ struct RefusalLine {
     margins: Option<IgnoredAny>,
 }
 
+/// The kind of a refusal, which decides the exit code and the advice.
+enum RefusalKind {
+    /// A backend is unknown or ambiguous, or a pool would fall below its floor.
+    OfBackend,
+    /// The agent does not know the request, or one of its fields.
+    UnknownRequest,
+    Other,
+}
+
 impl RefusalLine {
     fn into_failure(self) -> Failure {
-        // An unknown or ambiguous backend and a refusal by the floor have exit code 1, like an unknown node or record.
-        if self.unknown.is_some() || self.choices.is_some() || self.margins.is_some() {
-            return Failure::no(self.error);
-        }
-        // Older agents have no code for this, but their text cannot change any more.
-        if self.error.starts_with("no request: unknown ") {
-            return Failure::new(
+        match self.kind() {
+            RefusalKind::OfBackend => Failure::no(self.error), // like an unknown node or record
+            RefusalKind::UnknownRequest => Failure::new(
                 "the agent is older than this command and does not know it; upgrade the agent, or ask another",
-            );
+            ),
+            RefusalKind::Other => Failure::new(self.error),
         }
-        Failure::new(self.error)
+    }
+
+    fn kind(&self) -> RefusalKind {
+        if self.unknown.is_some() || self.choices.is_some() || self.margins.is_some() {
+            return RefusalKind::OfBackend;
+        }
+        // Agents pass serde's message on, and have no code for it. The text of a released agent cannot change.
+        if self.error.starts_with("no request: unknown ") {
+            return RefusalKind::UnknownRequest;
+        }
+        RefusalKind::Other
     }
 }
 

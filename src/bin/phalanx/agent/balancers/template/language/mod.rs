@@ -156,24 +156,47 @@ impl Template {
     }
 }
 
+/// The cause of a failed rendering.
+#[derive(Clone, Copy)]
+enum RenderCause {
+    OutOfFuel,
+    OutputTooLong,
+    UndefinedValue,
+    UndefinedOperand,
+    Other,
+}
+
+impl RenderCause {
+    fn of(error: &Error) -> Self {
+        match error.kind() {
+            ErrorKind::OutOfFuel => Self::OutOfFuel,
+            ErrorKind::WriteFailure => Self::OutputTooLong,
+            ErrorKind::UndefinedError => Self::UndefinedValue,
+            // minijinja has no kind of its own for arithmetic with an undefined value.
+            _ if error.detail().is_some_and(|detail| detail.contains("undefined")) => Self::UndefinedOperand,
+            _ => Self::Other,
+        }
+    }
+}
+
 fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
-    let is_exhausted = matches!(error.kind(), ErrorKind::OutOfFuel | ErrorKind::WriteFailure);
+    let cause = RenderCause::of(error);
+    let is_exhausted = matches!(cause, RenderCause::OutOfFuel | RenderCause::OutputTooLong);
     let line = error.line().unwrap_or(1);
     let label = backends.table.missed_label().map(|missed| format!(" ({missed})")).unwrap_or_default();
-    let text = match error.kind() {
-        ErrorKind::OutOfFuel => {
+    let text = match cause {
+        RenderCause::OutOfFuel => {
             let excess = error.detail().unwrap_or("it takes too many steps or too much memory");
             format!("line {line}: {excess}; see the limits in docs/templates.md")
         }
-        ErrorKind::WriteFailure => {
+        RenderCause::OutputTooLong => {
             format!("prints more than {} MiB; see the limits in docs/templates.md", budget::OUTPUT_MAX >> 20)
         }
-        ErrorKind::UndefinedError => {
+        RenderCause::UndefinedValue => {
             format!("line {line}: a value is undefined{label}; test it first, or add `| default(…)`")
         }
-        // minijinja has no kind of its own for arithmetic with an undefined value.
-        _ if error.detail().is_some_and(|detail| detail.contains("undefined")) => located(error) + &label,
-        _ => located(error),
+        RenderCause::UndefinedOperand => located(error) + &label,
+        RenderCause::Other => located(error),
     };
     RenderFault { text, is_exhausted }
 }

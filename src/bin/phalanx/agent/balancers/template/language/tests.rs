@@ -305,7 +305,7 @@ fn a_mistake_is_found_with_its_line_before_its_code_runs() {
 
 #[test]
 fn printing_a_missing_label_names_the_line_and_the_backend() {
-    for value in ["v", "v ~ ''", "[v] | join", "[v] | tojson", "v | json", "v | upper", "v | safe"] {
+    for value in ["v", "v - 1", "v ~ ''", "[v] | join", "[v] | tojson", "v | json", "v | upper", "v | safe"] {
         let text = format!("{{% set v = backends['m'].labels.path %}}\n\n{{{{ {value} }}}}\n");
         let fault = render(&text, fleet()).unwrap_err();
         assert!(fault.starts_with("line 3: ") && fault.contains("\"m\" has no label \"path\""), "{fault}");
