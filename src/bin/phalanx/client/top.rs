@@ -337,10 +337,15 @@ impl Picture {
             let name =
                 if pool.is_empty() { "without a pool".into() } else { format!("pool {}", clean(pool)) };
             if !all.is_empty() {
-                groups.push((format!("{name}: {ready} of {size} ready"), ready == size, all));
+                groups.push((
+                    format!("{name}: {ready} of {size} ready"),
+                    (ready == size, pool.is_empty()),
+                    all,
+                ));
             }
         }
-        groups.sort_by_key(|(heading, is_whole, _)| (*is_whole, !heading.starts_with("pool")));
+        // Pools that lack a backend come first, and named ones before the rest.
+        groups.sort_by_key(|(_, rank, _)| *rank);
         let all: Vec<_> = groups.iter().flat_map(|(.., all)| all.iter().copied()).collect();
         let mut rows = indented(backends::rows(&all, BackendRow::condition, columns, colours));
         let mut lines = vec![if all.is_empty() {

@@ -27,6 +27,20 @@ pub(super) struct Finding {
     pub(super) address: Option<SocketAddr>,
 }
 
+/// The check behind one of this node's health reports.
+#[derive(PartialEq, Eq)]
+enum ReportOrigin {
+    Agent,
+    Balancer,
+}
+
+impl ReportOrigin {
+    /// Reads the reason, since a report that an earlier process has left has no other sign of its origin.
+    fn of(health: &Health) -> Self {
+        if health.reason.starts_with(MARK) { Self::Balancer } else { Self::Agent }
+    }
+}
+
 /// The findings of all local balancers, by balancer and target.
 #[derive(Clone, Default)]
 pub(super) struct Findings(Arc<Mutex<BTreeMap<String, BTreeMap<String, Finding>>>>);
@@ -67,7 +81,7 @@ fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
 fn report(fleet: &Fleet, name: &str, opinion: Option<Health>) {
     let table = fleet.health();
     let reported = table.reported(name);
-    if reported.as_ref().is_some_and(|health| !health.reason.starts_with(MARK)) {
+    if reported.as_ref().map(ReportOrigin::of) == Some(ReportOrigin::Agent) {
         return;
     }
     if let Some(new) = opinion {
