@@ -16,6 +16,7 @@ use super::live_nodes::{Live, Moment};
 use crate::driver::{Driver, RecordCheck, Subscribers};
 use crate::map::feed::{Feed, FeedLink, Follower, ROOM};
 use crate::map::views::Views;
+use crate::util::debug_log::LogPause;
 use crate::util::sync::{lock, read, write};
 use crate::{Cluster, Error, NodeId, StateType, Subscription};
 
@@ -221,6 +222,7 @@ impl<H: TableLogic> Shared<H> {
 
     /// Changes the logic, notifies subscribers in order, then writes the log.
     fn with<R>(&self, change: impl FnOnce(&mut H, Moment, &mut Changes<H::View>) -> R) -> R {
+        let _pause = LogPause::begin();
         let mut logic = write(&self.logic);
         let mut changes = Changes::new(self.subscribers.has_readers());
         let result = change(&mut logic, self.link.now(), &mut changes);

@@ -1,9 +1,10 @@
 //! Shared drains: orders that outlive the node they were given through, and each node's progress with them.
 //!
 //! `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those of the program, and
-//! `evidence` is a balancer's report.
+//! `evidence` is a balancer's report. `log` explains why a drain waits.
 
 mod evidence;
+mod log;
 mod open_counts;
 mod orders;
 mod program;

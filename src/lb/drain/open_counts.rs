@@ -205,7 +205,7 @@ impl Locals {
     }
 
     /// The answer on an order by the disk alone. After a power cut, an order that is not there would be gone.
-    fn answer_of_disk(&self, order: &str) -> DrainAnswer {
+    pub(super) fn answer_of_disk(&self, order: &str) -> DrainAnswer {
         match &*read(&self.saved) {
             Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open { count: 0, why: None },
             Some(Err(fault)) => DrainAnswer::Unknown { because: fault.clone() },

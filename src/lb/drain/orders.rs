@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::evidence::are_apart;
+use super::log::DrainLog;
 use super::open_counts::{LocalLoad, Locals};
 use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
@@ -118,6 +119,7 @@ pub(crate) struct Drained {
     unreadable: Unreadable,
     progress: Registers<Progress>,
     views: Arc<Views<DrainView>>,
+    log: DrainLog,
 }
 
 /// Interval of reports on remaining connections. Completion is reported at once.
@@ -145,6 +147,7 @@ impl Drained {
             unreadable: Unreadable::default(),
             progress: Registers::new(StateType::DRAIN_PROGRESS, me),
             views: Arc::default(),
+            log: DrainLog::default(),
         }
     }
 
@@ -228,6 +231,9 @@ impl Drained {
         for target in ordered {
             if self.report_load(&target, is_due, now) {
                 self.look(&target, changes);
+            } else {
+                // A balancer's reason can change while the node's report stays the same.
+                self.log.note(&self.live.me, &target, &self.views, &self.locals);
             }
         }
     }
@@ -492,6 +498,7 @@ impl Drained {
     fn look(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
         changes.show(&self.views, target, new);
+        self.log.note(&self.live.me, target, &self.views, &self.locals);
     }
 
     fn look_at_all(&mut self, changes: &mut Changes<DrainView>) {

@@ -7,6 +7,7 @@
 //! requests here. `own_record` tells the other nodes of those and of the floors, `all_records` reads theirs, and `margins`
 //! tests an order against all of them. `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is
 //! on the disk, and `replaced_process` keeps drains true through an upgrade. `reporting` has a program's metrics.
+//! `log` explains the decisions on backends.
 
 #[cfg(all(feature = "control", unix))]
 mod all_records;
@@ -15,6 +16,7 @@ mod gate;
 #[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
 mod host_names;
 mod local_policy;
+mod log;
 #[cfg(all(feature = "control", unix))]
 mod margins;
 mod memory_file;

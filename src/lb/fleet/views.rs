@@ -10,6 +10,7 @@ use std::{fmt, time::SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::gate::{Exclusion, Marks, RequestGate};
+use super::log::BackendLog;
 use crate::NodeId;
 use crate::driver::{Subscribers, Threads};
 use crate::lb::drain::Locals;
@@ -114,6 +115,7 @@ pub(super) struct FleetViews {
     subscribers: Arc<FleetSubscribers>,
     /// Locked while publishing.
     published: Mutex<Published>,
+    log: BackendLog,
 }
 
 #[derive(Default)]
@@ -153,6 +155,7 @@ impl FleetViews {
             locals: Arc::clone(drains.locals()),
             subscribers: Arc::new(Subscribers::new(Arc::clone(threads)).with_room(ROOM)),
             published: Mutex::default(),
+            log: BackendLog::new(health.table().node().clone(), rules.observe),
         });
         // Under each table's lock, so that no change falls between the snapshot and the hook.
         let extra_checks = health.extra_checks();
@@ -237,6 +240,7 @@ impl FleetViews {
                 }
             });
             for name in self.gate.all(Exclusion::Health) {
+                self.log.note(&name, || self.view(&name));
                 self.publish(&name);
             }
         }
@@ -276,6 +280,7 @@ impl FleetViews {
         // Before the hold ends, because the drain may then be confirmed.
         self.update_rosters(name, steered);
         self.locals.set_hold(name, steered.drain_hold.clone());
+        self.log.note(name, || self.view(name));
         self.publish(name);
     }
 

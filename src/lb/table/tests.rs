@@ -142,6 +142,31 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     assert!(lines.lock().unwrap().iter().all(|could_ask| *could_ask));
 }
 
+/// Notes the target of each line, and whether the table of drains was unlocked.
+struct AsksDrains(Drains, Arc<Mutex<Vec<(&'static str, bool)>>>);
+
+impl<S: Subscriber> Layer<S> for AsksDrains {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let is_unlocked = self.0.table().shared.logic.try_read().is_ok();
+        self.1.lock().unwrap().push((event.metadata().target(), is_unlocked));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_decision_in_another_tables_hook_is_logged_after_all_locks() {
+    let cluster = fleet(1).await.remove(0);
+    let attached = crate::lb::Fleet::attach(&cluster).unwrap();
+    let lines = Arc::default();
+    let layer = AsksDrains(attached.drains().clone(), Arc::clone(&lines));
+    // With only one subscriber, `tracing` would cache the lack of interest of another test's thread.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+    let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+    attached.drains().start("b", Drain::new("web", "alice", "")).unwrap();
+    let lines = lines.lock().unwrap().clone();
+    assert!(lines.contains(&("phalanx::lb::fleet", true)), "{lines:?}");
+    assert!(lines.iter().all(|(_, is_unlocked)| *is_unlocked), "{lines:?}");
+}
+
 mod slow {
     use super::*;
 
