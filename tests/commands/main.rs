@@ -10,6 +10,7 @@ mod balancer_settings;
 mod certificates;
 mod checking;
 mod cli;
+mod debug_log;
 mod defaults;
 #[cfg(all(target_os = "linux", feature = "tower"))]
 mod examples;

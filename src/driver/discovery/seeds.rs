@@ -1,9 +1,10 @@
 //! Resolves and dials seeds from the configuration, a file or a `SeedSource`.
 //!
 //! Seeds are contacted for as long as the node runs, so that partitions merge, and are resolved again at each attempt.
-//! The core decides when (`proto::membership::links::seeds`), and `dialling` which addresses.
+//! The core decides when (`proto::membership::links::seeds`), and `dialling` which addresses. `log` explains the results.
 
 mod dialling;
+mod log;
 
 use std::{
     collections::BTreeSet,
@@ -20,6 +21,7 @@ use tokio::{
 };
 
 use self::dialling::{DIALS, SeedDialler};
+use self::log::SeedLog;
 use super::known_peers::ABSENT_MAX;
 use crate::{
     Error, NodeId, SeedSource,
@@ -156,7 +158,8 @@ pub(in crate::driver) async fn contact(
     {
         run.step(|protocol, _| protocol.search_seed(registration.number)); // its first lookup may take long
     }
-    let mut dialler = SeedDialler::new(registration.number, &seed, first);
+    let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else { return };
+    let mut dialler = SeedDialler::new(node, registration.number, &seed, first);
     loop {
         seed.wait_until_due(&registration.due).await;
         if let SeedOrigin::File(path) = &seed {
@@ -196,7 +199,13 @@ pub(in crate::driver) async fn contact(
         let is_over = matches!(outcome, SeedOutcome::Known) || is_given_up;
         dialler.report(outcome);
         if is_over && matches!(seed, SeedOrigin::Known(_)) {
-            return; // all are members, or gone for good
+            let why = if is_given_up {
+                "the missing peers have been absent for too long"
+            } else {
+                "all are members"
+            };
+            dialler.log.ended(why);
+            return;
         }
     }
 }
@@ -241,7 +250,7 @@ pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usi
 
 async fn contact_once(run: Arc<Running>, seed: SeedOrigin, first: mpsc::Sender<SeedOutcome>) {
     let registration = Registration::take(&run);
-    let mut dialler = SeedDialler::new(registration.number, &seed, first);
+    let mut dialler = SeedDialler::new(run.node_id.clone(), registration.number, &seed, first);
     let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
     if let SeedOutcome::Failed(error) = &outcome {
         tracing::warn!(
@@ -263,10 +272,14 @@ async fn try_seed(
 ) -> SeedOutcome {
     let is_synced = run.read(Protocol::is_synced) == Some(true);
     let extent = if is_synced { LookupExtent::Sample } else { LookupExtent::All };
-    let found = match seed.resolve(extent).await {
+    let found = match seed.resolve(extent, &mut dialler.log).await {
         Ok(found) => found,
-        Err(error) => return SeedOutcome::Failed(error),
+        Err(error) => {
+            dialler.log.unresolved(&error);
+            return SeedOutcome::Failed(error);
+        }
     };
+    dialler.log.resolved(found.iter().map(BTreeSet::len).sum());
     run.note_seeds_at(found.iter().flatten());
     if matches!(seed, SeedOrigin::Seed(_)) && found.iter().all(BTreeSet::is_empty) {
         return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
@@ -313,7 +326,7 @@ fn unresolved(seed: &str, reason: &str) -> Error {
 }
 
 impl SeedOrigin {
-    async fn resolve(&self, extent: LookupExtent) -> Result<Found, Error> {
+    async fn resolve(&self, extent: LookupExtent, log: &mut SeedLog) -> Result<Found, Error> {
         let parsed =
             |text: &String| Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why));
         let seeds: Vec<_> = match self {
@@ -332,7 +345,7 @@ impl SeedOrigin {
             }
         };
         let mut addresses = BTreeSet::new();
-        let mut fault = None;
+        let mut faults = Vec::new();
         let mut seeds = seeds.into_iter().peekable();
         while seeds.peek().is_some() {
             let mut names = JoinSet::new();
@@ -341,29 +354,21 @@ impl SeedOrigin {
                     Ok(seed) => {
                         names.spawn(async move { resolve(&seed, extent).await });
                     }
-                    Err(error) => fault = Some(error),
+                    Err(error) => faults.push(error),
                 }
             }
             while let Some(resolved) = names.join_next().await {
                 match resolved {
                     Ok(Ok(found)) => addresses.extend(found.into_iter().flatten()),
-                    Ok(Err(error)) => fault = Some(error),
+                    Ok(Err(error)) => faults.push(error),
                     Err(_) => {} // aborted: the node stops
                 }
             }
         }
-        match fault {
+        log.unusable_entries(&faults);
+        match faults.pop() {
             Some(fault) if addresses.is_empty() => Err(fault),
-            Some(error) => {
-                tracing::debug!(
-                    target: "phalanx::driver::seeds",
-                    seed = self.shown(),
-                    error = %OneLine(&error),
-                    "skipping an unusable seed"
-                );
-                Ok(vec![addresses])
-            }
-            None => Ok(vec![addresses]),
+            _ => Ok(vec![addresses]),
         }
     }
 

@@ -103,3 +103,15 @@ async fn a_backend_is_set_aside_with_its_reason() {
     sleep(secs(1)).await;
     assert_once(&lines, &["a backend is no longer set aside", "web-1"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_retries_of_a_silent_seed_add_no_lines() {
+    let (lines, _kept) = Lines::keep_at(Level::DEBUG);
+    let mut nodes = TestCluster::start(2).await.unwrap();
+    nodes.crash(0);
+    sleep(secs(150)).await;
+    assert!(!lines.with(&["node=n1", "of a seed failed"]).is_empty());
+    let before = lines.with(&["DEBUG", "phalanx::driver::seeds"]);
+    sleep(secs(150)).await;
+    assert_eq!(lines.with(&["DEBUG", "phalanx::driver::seeds"]), before);
+}

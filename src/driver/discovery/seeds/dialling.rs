@@ -10,14 +10,13 @@ use std::{
 
 use tokio::{sync::mpsc, task::JoinSet};
 
-use super::{Found, SeedOrigin, SeedOutcome, canonical};
+use super::{Found, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
 use crate::{
     Error, NodeId, NodeStatus,
     driver::{discovery::routes::is_local, running::Running},
     net::reachability,
     proto::Protocol,
-    types::error::OneLine,
-    util::clock,
+    util::{clock, debug_log},
     wire::limits,
 };
 
@@ -43,10 +42,16 @@ pub(super) struct SeedDialler {
     /// The number of each address's latest dial.
     tried: BTreeMap<SocketAddr, u64>,
     last_dial: u64,
+    pub(super) log: SeedLog,
 }
 
 impl SeedDialler {
-    pub(super) fn new(number: u64, origin: &SeedOrigin, first: mpsc::Sender<SeedOutcome>) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        number: u64,
+        origin: &SeedOrigin,
+        first: mpsc::Sender<SeedOutcome>,
+    ) -> Self {
         Self {
             number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
@@ -55,6 +60,7 @@ impl SeedDialler {
             own: BTreeSet::new(),
             tried: BTreeMap::new(),
             last_dial: 0,
+            log: SeedLog::new(node, origin.shown()),
         }
     }
 
@@ -71,7 +77,7 @@ impl SeedDialler {
         found: Found,
         patience: Duration,
     ) -> SeedOutcome {
-        let addresses = usable(run, found);
+        let addresses = usable(run, found, &mut self.log);
         self.forget_outdated(run, &addresses);
         let strangers = self.strangers(run, &addresses);
         let (mut failed, untried): (Vec<_>, Vec<_>) =
@@ -92,6 +98,7 @@ impl SeedDialler {
             let some = &addresses[..addresses.len().min(RETRIES_MIN)];
             outcome = self.dial(run, some, patience, outcome).await;
         }
+        self.log_members(run, &addresses);
         let left = self.strangers(run, &addresses).len();
         match self.met.values().next() {
             _ if 0 < left && left + self.own.len() < addresses.len() => outcome.in_part(),
@@ -151,20 +158,17 @@ impl SeedDialler {
                 if let Some(epoch) = present_epoch(run, &node) {
                     self.met.insert(address, (node.clone(), epoch));
                 }
+                self.log.joined(address, &node);
                 self.report(SeedOutcome::Joined(node.clone()));
                 SeedOutcome::Joined(node)
             }
             Ok(None) => {
+                self.log.skipped(address, "it leads back to this node");
                 self.own.insert(address);
                 outcome
             }
             Err(error) => {
-                tracing::debug!(
-                    target: "phalanx::driver::seeds::dialling",
-                    %address,
-                    error = %OneLine(&error),
-                    "dialling an address of a seed failed"
-                );
+                self.log.failed(address, &error);
                 outcome.or(error)
             }
         }
@@ -175,6 +179,18 @@ impl SeedDialler {
         let members = run.read(Protocol::peer_addresses).unwrap_or_default();
         let unmet = addresses.iter().filter(|at| !self.met.contains_key(at) && !self.own.contains(at));
         unmet.filter(|address| !members.contains(address)).copied().collect()
+    }
+
+    /// Logs the addresses that have needed no dial.
+    fn log_members(&mut self, run: &Running, addresses: &[SocketAddr]) {
+        // A seed that lacks its member is dialled in any case.
+        if !debug_log::is_on() || (self.needs_member && self.met.is_empty()) {
+            return;
+        }
+        let members = run.read(Protocol::peer_addresses).unwrap_or_default();
+        for address in addresses.iter().filter(|at| members.contains(at) && !self.met.contains_key(at)) {
+            self.log.skipped(*address, "a member has this address already");
+        }
     }
 
     fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
@@ -188,7 +204,7 @@ impl SeedDialler {
 }
 
 /// The addresses that may lead to other nodes: by priority, and within one at random, which spreads a fleet's dials.
-fn usable(run: &Running, found: Found) -> Vec<SocketAddr> {
+fn usable(run: &Running, found: Found, log: &mut SeedLog) -> Vec<SocketAddr> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     let mut addresses = Vec::new();
     for priority in found {
@@ -198,9 +214,13 @@ fn usable(run: &Running, found: Found) -> Vec<SocketAddr> {
     }
     // Skip addresses of a family that the socket cannot reach. If there are no others, their dials name that fault.
     if addresses.iter().any(|address| has_way(run, *address)) {
-        addresses.retain(|address| has_way(run, *address));
+        for address in addresses.extract_if(.., |address| !has_way(run, *address)) {
+            log.skipped(address, "bind-address has the other IP version");
+        }
     }
-    addresses.retain(|address| !is_own(run, *address));
+    for address in addresses.extract_if(.., |address| is_own(run, *address)) {
+        log.skipped(address, "it is this node's own address");
+    }
     addresses
 }
 
