@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use crate::proto::{crypto::List, store::Delivery};
 use crate::wire::{CloseCode, StreamId};
-use crate::{ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, SyncableState};
+use crate::{
+    ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, StateType, SyncableState,
+};
 
 /// An effect for the host to perform.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,6 +37,8 @@ pub(crate) enum Output {
     OldState(Duration),
     /// Log a decision on orders.
     Orders(Box<OrderNews>),
+    /// Explain a decision in the debug log.
+    Decided(CoreDecision),
     /// Open a bidirectional push-pull stream to a connected peer.
     OpenStream { to: NodeId, stream: StreamId },
     /// Send a frame and report `StreamEvent::Sent`, by which the core limits the frames in flight.
@@ -74,6 +78,17 @@ pub(crate) enum Output {
     List { from: NodeId, list: List },
     /// The leave was acknowledged or timed out: connections may be closed.
     LeaveSpread,
+}
+
+/// A decision that has no event. The core reports it whatever the log's level, and so stays a function of its inputs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CoreDecision {
+    /// A hand-off to `relay` was sent again, to `next`.
+    HandoffRepeated { relay: NodeId, next: NodeId, why: &'static str },
+    /// A hand-off that `relay` has not acknowledged is left to gossip and push-pull.
+    HandoffGivenUp { relay: NodeId, why: &'static str },
+    /// An order of `writer`, which `peer` has sent, was not stored.
+    OrderRefused { peer: NodeId, writer: NodeId, state_type: StateType, key: String, why: &'static str },
 }
 
 /// A decision on orders that lack a valid signer.

@@ -215,6 +215,7 @@ impl CheckedCore {
             | Output::ClockDiffers { .. }
             | Output::OldState(_)
             | Output::Orders(_)
+            | Output::Decided(_)
             | Output::AskSeed { .. }
             | Output::Forgotten(_)
             | Output::Probed { .. } => {}

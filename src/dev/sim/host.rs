@@ -284,7 +284,7 @@ impl World {
             Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
             Output::OldState(_) => record.has_old_state = true,
             Output::Release { peer } => self.release(pid, &peer),
-            Output::Probed { .. } | Output::Forgotten(_) => {}
+            Output::Probed { .. } | Output::Decided(_) | Output::Forgotten(_) => {}
             Output::Orders(news) => self.note(&name, &format!("{news:?}")),
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),

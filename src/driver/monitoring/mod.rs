@@ -1,5 +1,6 @@
 //! Describes a node to its operator: log lines, statistics, metrics and explanations.
 
+pub(super) mod decision_log;
 mod explain;
 pub(super) mod link_history;
 pub(super) mod log;

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use tracing::level_filters::LevelFilter;
-
 use super::{Core, Running};
 use crate::{
     ProbeOutcome,
@@ -11,7 +9,7 @@ use crate::{
     proto::Output,
     types::error::OneLine,
     util::{
-        clock,
+        clock, debug_log,
         sync::{DeferredLogs, lock},
     },
 };
@@ -88,6 +86,11 @@ impl Running {
             }
             Output::OldState(age) => lines.push(move || log::old_state(&self.node_id, age)),
             Output::Orders(news) => lines.push(move || log::orders(&self.node_id, &news)),
+            Output::Decided(decision) => {
+                if debug_log::is_on() {
+                    lines.push(move || self.decisions.note(&self.node_id, decision));
+                }
+            }
             Output::OpenStream { to, stream } => transport.open_stream(&to, stream),
             Output::Frame { stream, bytes } => transport.send_frame(stream, bytes),
             Output::Finish { stream } => transport.finish(stream),
@@ -99,8 +102,7 @@ impl Running {
                     let peer = peer.clone();
                     lines.push(move || self.note_unreachable(&peer));
                 }
-                // Only the global level: `enabled!` would call subscribers under the lock.
-                if LevelFilter::current() >= LevelFilter::DEBUG {
+                if debug_log::is_on() {
                     let zone = core.protocol.node(&peer).and_then(|node| node.zone);
                     lines.push(move || {
                         log::probe(&self.node_id, &peer, zone.as_deref(), probe, took, outcome);

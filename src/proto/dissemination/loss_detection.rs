@@ -41,7 +41,7 @@ impl Protocol {
         match self.extend_wait(number, &mut handoff, path) {
             Some(_) if is_early_copy_due(&self.spreader, &handoff, path) => {
                 handoff.tried.push(handoff.to.clone());
-                self.retry(number, handoff);
+                self.retry(number, handoff, "the path loses packets, so a copy goes early");
             }
             Some(due) => {
                 handoff.due = due;

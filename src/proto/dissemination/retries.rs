@@ -9,7 +9,7 @@ use super::{
     streams::LONG,
 };
 use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::members, timeouts::RetryWait};
-use crate::proto::{Context, Io, Members, Protocol, Time, Timer};
+use crate::proto::{Context, Io, Members, Protocol, Time, Timer, output::CoreDecision};
 use crate::util::backoff;
 use crate::wire::{Span, Took};
 use crate::{NodeId, NodeStatus};
@@ -128,14 +128,17 @@ impl Spreader {
         self.take_handoff(number)
     }
 
-    /// Notes that a hand-off has timed out, and returns whether it gets a retry.
-    fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> bool {
+    /// Notes that a hand-off has timed out. Fails with the reason if it gets no retry.
+    fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> Result<(), &'static str> {
         self.retries.note_timeout(number, handoff);
         handoff.tried.push(handoff.to.clone());
         if handoff.tried.len() >= TRIES_MAX || handoff.batch.repetitions >= SPANS_RETRIED {
-            return false;
+            return Err("it has had all its attempts");
         }
-        self.retries.spend()
+        if !self.retries.spend() {
+            return Err("so many are lost that the budget for retries is used up");
+        }
+        Ok(())
     }
 }
 
@@ -189,26 +192,32 @@ impl Protocol {
         self.cx.io.counters.handoffs_lost += 1;
         self.swim.indirect.demote_helper(&silent);
         self.check_port(&silent, PortCue::MissedHandoff);
-        if self.spreader.time_out(number, &mut handoff) {
-            self.retry(number, handoff);
-        } else {
-            self.cx.io.counters.handoffs_given_up += 1;
-            self.spreader.streams.release(&handoff);
+        match self.spreader.time_out(number, &mut handoff) {
+            Ok(()) if self.cx.members.is_linked(&silent) => self.retry(number, handoff, "the ack is overdue"),
+            Ok(()) => self.retry(number, handoff, "the relay is not connected"),
+            Err(why) => {
+                self.cx.io.counters.handoffs_given_up += 1;
+                self.cx.io.explain(CoreDecision::HandoffGivenUp { relay: silent.clone(), why });
+                self.spreader.streams.release(&handoff);
+            }
         }
         self.probe_silent(&silent);
     }
 
     /// Sends a copy of a hand-off to the next relay if that can help, and waits again.
-    pub(super) fn retry(&mut self, number: u64, mut handoff: Handoff) {
+    pub(super) fn retry(&mut self, number: u64, mut handoff: Handoff, why: &'static str) {
         let next =
             if handoff.leaf { handoff.to.clone() } else { next_relay(&self.swim, &mut self.cx, &handoff) };
         if !self.cx.members.is_live(&next) {
             self.spreader.streams.release(&handoff);
-            return; // it died meanwhile, and nobody else is in the range
+            let why = "the relay is gone, and its range has no other member";
+            self.cx.io.explain(CoreDecision::HandoffGivenUp { relay: handoff.to, why });
+            return;
         }
         if is_copy_useful(&mut self.spreader, &self.cx, &handoff, &next) {
             self.spreader.streams.release(&handoff);
-            handoff.to = next;
+            let relay = std::mem::replace(&mut handoff.to, next.clone());
+            self.cx.io.explain(CoreDecision::HandoffRepeated { relay, next, why });
             handoff.stream_end = send_handoff(
                 &mut self.spreader,
                 &self.swim,

@@ -7,7 +7,7 @@ pub(super) mod samples;
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::proto::{Output, ProtoCounters, Time, timers::Timers};
+use crate::proto::{Output, ProtoCounters, Time, output::CoreDecision, timers::Timers};
 use crate::{NodeId, wire::path::PathReport};
 
 /// The transport's report on the connection to each peer. It is an input of the timers, which read the few that they need.
@@ -38,6 +38,10 @@ impl Io {
             gossiped: now,
             versions,
         }
+    }
+
+    pub(super) fn explain(&mut self, decision: CoreDecision) {
+        self.outputs.push_back(Output::Decided(decision));
     }
 
     /// A random part of `span`.

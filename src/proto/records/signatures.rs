@@ -12,7 +12,8 @@ use super::signing::{KeyBackoff, signed_message};
 use super::{slow_key::SigningQueue, writer_chains::WriterChains};
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::{
-    Context, CoreCrypto, Members, Now, ProtoCounters, Protocol, ProtocolConfig, Store, Time, store::Alike,
+    Context, CoreCrypto, Members, Now, ProtoCounters, Protocol, ProtocolConfig, Store, Time,
+    output::CoreDecision, store::Alike,
 };
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
 use crate::{EventData, EventKind, NodeId, StateType};
@@ -55,6 +56,21 @@ impl RecordFault {
         }
         record.proof = Bytes::new();
         self != Self::Mistimed && !config.requires_signatures(of.as_str())
+    }
+
+    /// The reason for the log.
+    const fn why(self) -> &'static str {
+        match self {
+            Self::Unsigned => "it has no signature",
+            Self::Unreadable | Self::Forged => "its signature is invalid",
+            Self::Unproved => "its signer's certificate is missing, or the peer is over its rate limit",
+            Self::Unknown => "its signer's root is not trusted",
+            Self::Mistimed => "its signed expiry disagrees with this node's clock",
+            Self::Ungranted => "its signer lacks the grant",
+            Self::Postdated => "it is dated after its signer's certificate has expired",
+            Self::Revoked => "its signer is revoked",
+            Self::Needless => "it would change nothing",
+        }
     }
 
     /// Counts the fault. Returns its description if a sender that verifies records would have found it too.
@@ -189,6 +205,15 @@ impl Protocol {
         let name = &batch.state_type.name;
         let of = StateType::from(&batch.state_type);
         let is_order = self.cx.config.roles.enforces(name);
+        if is_order {
+            self.cx.io.explain(CoreDecision::OrderRefused {
+                peer: from.clone(),
+                writer: source.clone(),
+                state_type: of.clone(),
+                key: record.key.to_string(),
+                why: fault.why(),
+            });
+        }
         match fault {
             RecordFault::Unknown if !is_order => {
                 let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, self.cx.now.time);

@@ -115,3 +115,18 @@ async fn the_retries_of_a_silent_seed_add_no_lines() {
     sleep(secs(150)).await;
     assert_eq!(lines.with(&["DEBUG", "phalanx::driver::seeds"]), before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn repeated_hand_offs_name_their_silent_relay_once() {
+    let (lines, _kept) = Lines::keep_at(Level::DEBUG);
+    let (nodes, fleets) = fleets(2).await;
+    sleep(secs(5)).await;
+    nodes.partition(&[&[0], &[1]]);
+    for _ in 0..5 {
+        fleets[0].drains().start("web-1", order()).unwrap();
+        sleep(secs(1) / 10).await;
+    }
+    sleep(secs(5)).await;
+    assert_once(&lines, &["a hand-off", "is repeated", "relay=n1", "next=n1", "the ack is overdue"]);
+    assert_once(&lines, &["a hand-off", "is left to gossip", "relay=n1", "all its attempts"]);
+}

@@ -28,7 +28,12 @@ async fn start(desk: &Desk, name: &str, roles: &str, seeds: &[&Agent]) -> Agent 
     let settings = format!(
         "bind-port = 0\nseeds = {seeds:?}\ntls.crl = 'crl.pem'\nroles = '{roles}'\nguard-types = ['routes']\n{state}"
     );
-    desk.configure(name, &settings, "limits-http = 0"); // a reset needs a node that serves limits
+    // A reset needs a node that serves limits.
+    desk.configure(
+        name,
+        &settings,
+        "limits-http = 0\nlog = 'info,phalanx::state=debug,phalanx::control=debug'",
+    );
     desk.start_configured(name).await
 }
 
@@ -323,6 +328,8 @@ async fn the_orders_that_one_member_holds_are_disputed_until_they_are_adopted_fr
     let operator = start(&desk, "ops-2", "enforce", &[&holder]).await;
     until("the orders are disputed", || list(&operator, "roles", "disputed").len() >= 8).await;
     assert!(!is_synced(&operator) && view(&operator).is_empty());
+    let refusal = r#"peer=lb-1 writer=ops-1 state_type=backend key="web-1" why="its signer is revoked""#;
+    until("the debug log explains it", || desk.log("ops-2").contains(refusal)).await;
     assert!(run(&desk, &operator, "roles --check", 1).contains("--adopt-from"));
     assert!(run(&desk, &operator, "roles --adopt-from lb-1", 0).contains("orders from lb-1"));
     assert_eq!(agreed(&[&holder, &operator], 1).await, orders);
