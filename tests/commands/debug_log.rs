@@ -2,7 +2,11 @@
 
 use std::net::UdpSocket;
 
-use crate::support::{agents::Desk, ports::reserved_udp_port, wait::Wait};
+use crate::support::{
+    agents::Desk,
+    ports::reserved_udp_port,
+    wait::{Wait, until},
+};
 
 /// Waits for a debug line of `lb-1` that has all these parts.
 async fn logged(desk: &Desk, parts: &[&str]) {
@@ -40,4 +44,28 @@ async fn the_log_says_what_has_become_of_each_seed() {
     logged(&desk, &["of a seed failed", &silent, "did not answer"]).await;
     std::fs::remove_file(desk.path("seeds")).unwrap();
     logged(&desk, &["a seed cannot be resolved"]).await;
+}
+
+#[tokio::test]
+async fn the_log_explains_a_held_drain_and_a_refused_order() {
+    let desk = Desk::new();
+    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+    desk.configure(
+        "lb-1",
+        "bind-port = 0",
+        "log = 'debug'\n[[template]]\nsource = 'list.tmpl'\ntarget = 'list'",
+    );
+    let agent = desk.start_configured("lb-1").await;
+    desk.ok(&agent, &["backends", "add", "web-1", "10.0.0.1:80"]);
+    desk.ok(&agent, &["backends", "add", "web-2", "10.0.0.2:80"]);
+    until("the balancer has it", || desk.ok(&agent, &["backends", "show", "web-1"]).contains("/template"))
+        .await;
+
+    desk.fails(&agent, &["drain", "webb-1"], 1);
+    logged(&desk, &["a command was refused", "command=\"drain\"", "no backend webb-1"]).await;
+
+    desk.ok(&agent, &["freeze"]);
+    desk.ok(&agent, &["drain", "web-1"]);
+    logged(&desk, &["a drain waits", "web-1", "at=\"lb-1\"", "the balancer is frozen"]).await;
+    logged(&desk, &["a drain command is answered", "web-1", "waiting for lb-1"]).await;
 }

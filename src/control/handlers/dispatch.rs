@@ -29,6 +29,7 @@ use crate::{
         server::{
             access::{self, ClientAccess},
             connection::{ControlClient, good, item},
+            refusal_log::RefusalLog,
         },
         sources,
         status::journal::OrderLine,
@@ -58,8 +59,11 @@ pub(in crate::control) async fn answer(
     state: &mut ClientState,
 ) -> io::Result<()> {
     let cluster = service.cluster();
+    let refusals = RefusalLog::of(&request);
     if let Err(fault) = access.check(&request, cluster) {
-        return client.send(&failure(&fault)).await;
+        let line = failure(&fault);
+        refusals.note(cluster, &line);
+        return client.send(&line).await;
     }
     let is_order = access::is_order(&request);
     let mut answered = match request {
@@ -136,6 +140,7 @@ pub(in crate::control) async fn answer(
         Ok(fields) => good(fields),
         Err(refusal) => refusal.to_json(),
     };
+    refusals.note(cluster, &line);
     client.send(&line).await
 }
 

@@ -115,6 +115,14 @@ async fn carry_out(
                 report.progress.held_by.insert(node.clone(), why);
             }
         }
+        tracing::debug!(
+            target: "phalanx::control",
+            node = %service.cluster().node_id(),
+            backend = target.key,
+            answer = report.answer().to_string(),
+            progress = (!view.waiting_for.is_empty()).then(|| report.progress.still_open_or_unknown()),
+            "a drain command is answered"
+        );
         reports.push(report);
     }
     Ok(for_each(fleet, reports, passed, ignoring(&known, service.cluster(), fleet)))

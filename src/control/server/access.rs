@@ -55,6 +55,10 @@ pub(in crate::control) fn is_order(request: &Request) -> bool {
     }
 }
 
+pub(super) fn is_read(request: &Request) -> bool {
+    matches!(Action::of(request), Action::Read)
+}
+
 enum Action<'a> {
     Read,
     /// The request changes this node, and names no single type of record.

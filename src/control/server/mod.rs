@@ -3,4 +3,5 @@
 pub(super) mod access;
 pub(super) mod connection;
 mod path_lock;
+pub(super) mod refusal_log;
 pub(super) mod socket;

@@ -158,6 +158,8 @@ async fn an_order_without_the_grant_fails_first_and_names_the_operators() {
             assert!(text.contains("grant") && text.contains("ops-1"), "{line}: {text}");
         }
     }
+    let is_refusal = |line: &str| line.contains(r#"command="undrain""#) && line.contains("lacks the grant");
+    until("the debug log has the refusal", || desk.log("lb-1").lines().any(is_refusal)).await;
     for agent in [&operator, &plain, &job] {
         assert_eq!(view(agent), before);
     }

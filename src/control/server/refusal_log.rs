@@ -1,0 +1,32 @@
+//! Logs at `debug` why a command that would change something was refused. Otherwise only its client would know.
+
+use serde_json::{Value, json};
+
+use super::access;
+use crate::{Cluster, control::messages::protocol::Request, util::debug_log};
+
+/// The request that is being answered, if its refusal would be logged.
+pub(in crate::control) struct RefusalLog(Option<Value>);
+
+impl RefusalLog {
+    pub(in crate::control) fn of(request: &Request) -> Self {
+        // A command on a terminal checks its grant first, and sends no order if that fails.
+        let matters = !access::is_read(request) || matches!(request, Request::CheckWrite { .. });
+        Self((matters && debug_log::is_on()).then(|| json!(request)))
+    }
+
+    /// Logs the answer if it is a refusal. The request's other fields are left out, since a value may be a secret.
+    pub(in crate::control) fn note(&self, cluster: &Cluster, answer: &Value) {
+        let Some(request) = &self.0 else { return };
+        let Some(why) = answer["error"].as_str().or(answer["refusal"].as_str()) else { return };
+        tracing::debug!(
+            target: "phalanx::control",
+            node = %cluster.node_id(),
+            command = request["command"].as_str(),
+            backend = request["backend"].as_str(),
+            who = request["who"].as_str(),
+            why,
+            "a command was refused or has failed"
+        );
+    }
+}
