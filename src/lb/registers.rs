@@ -88,7 +88,7 @@ pub(super) struct Registers<V> {
 /// Decodes a map of named fields. A positional list is refused, since it could match any type.
 pub(super) fn decode<V: DeserializeOwned>(value: &Value) -> Result<V, Error> {
     match value.as_bytes().first() {
-        Some(0x80..=0x8f | 0xde | 0xdf) => value.decode(),
+        Some(0x80..=0x8f | 0xde | 0xdf) => value.decode_compact(),
         _ => Err(Error::Decode { source: "not a map of named fields".into() }),
     }
 }

@@ -70,7 +70,7 @@ impl RollClaim {
     pub(crate) fn standing(records: Vec<SyncableState>, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Self> {
         let mut claims = Vec::new();
         for record in records {
-            let Ok(claim) = record.value.decode::<Self>() else { continue };
+            let Ok(claim) = record.value.decode_compact::<Self>() else { continue };
             if !nodes.get(&record.source_node).is_some_and(|node| claim.has_ended_at(node)) {
                 claims.push(Self { id: record.key, node_id: record.source_node.to_string(), ..claim });
             }

@@ -333,6 +333,12 @@ impl Value {
         decoded.map_err(|source| Error::Decode { source: source.into() })
     }
 
+    /// Decodes a type whose compact and human-readable forms are equal, as those of all built-in records are. `decode` would
+    /// compile a second decoder for it.
+    pub(crate) fn decode_compact<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        rmp_serde::from_slice(&self.0).map_err(|source| Error::Decode { source: source.into() })
+    }
+
     /// Like `decode`, but tries the human-readable forms first.
     pub(crate) fn decode_readable<T: DeserializeOwned>(&self) -> Result<T, Error> {
         if is_value::<T>() {

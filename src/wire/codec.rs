@@ -7,10 +7,10 @@ use bytestring::ByteString;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{
+    decoder,
     hello::VERSION_MAX,
     limits,
     message::{ReadRecord, RecordBatch},
-    unknown_fields::Skipping,
 };
 
 /// The first byte of a packet, unless its receiver is known to support a newer version.
@@ -124,22 +124,16 @@ pub(crate) fn encode<T: Serialize>(body: &T) -> Vec<u8> {
 /// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the input. Skips
 /// unknown fields.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
-    match limits::scan(bytes, DEPTH_MAX) {
-        Ok(read) if read == bytes.len() => {}
-        Ok(_) => return Err(Malformed("more bytes follow the message")),
-        Err((_, fault)) => return Err(Malformed(fault)),
-    }
-    let decoded = match rmp_serde::from_slice(bytes) {
-        Err(rmp_serde::decode::Error::LengthMismatch(_)) => decode_skipping(bytes),
-        decoded => decoded,
-    };
-    decoded.map_err(|_| Malformed("not the message its kind promises"))
+    check_bounds(bytes)?;
+    decoder::from_slice(bytes).map_err(|_| Malformed("not the message its kind promises"))
 }
 
-/// Decodes a message of a later version. This is a second attempt, so that other messages do not pay for the adapter.
-#[cold]
-fn decode_skipping<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    T::deserialize(Skipping(&mut rmp_serde::Deserializer::from_read_ref(bytes)))
+fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
+    match limits::scan(bytes, DEPTH_MAX) {
+        Ok(read) if read == bytes.len() => Ok(()),
+        Ok(_) => Err(Malformed("more bytes follow the message")),
+        Err((_, fault)) => Err(Malformed(fault)),
+    }
 }
 
 /// Returns a name that ends its frame, without the fields that a later version may add behind a zero byte.

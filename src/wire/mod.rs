@@ -1,8 +1,9 @@
-//! The wire format: introductions (`hello`), protocol messages (`message`), their encoding (`codec`, `packed`), direct
-//! messages (`direct`), `enrolment`, close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
+//! The wire format: introductions (`hello`), protocol messages (`message`), their encoding (`codec`, `decoder`, `packed`),
+//! direct messages (`direct`), `enrolment`, close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
 
 pub(crate) mod close;
 pub(crate) mod codec;
+pub(crate) mod decoder;
 pub(crate) mod direct;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
@@ -17,7 +18,6 @@ pub(crate) mod packed;
 pub(crate) mod path;
 #[cfg(test)]
 mod tests;
-mod unknown_fields;
 pub(crate) mod version_1;
 
 use std::net::SocketAddr;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{
     codec::{self, Packet},
+    decoder,
     message::{Accusation, ClaimBody, Conflict, Forget, ReadRecord, RecordBatch, SignedClaim, kind},
     packed,
 };
@@ -59,8 +60,5 @@ pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
 
 /// Encodes an already validated body again if it has unknown fields.
 fn known_fields<'a, T: Deserialize<'a> + Serialize>(body: &'a [u8]) -> Option<Vec<u8>> {
-    if rmp_serde::from_slice::<T>(body).is_ok() {
-        return None;
-    }
-    codec::decode::<T>(body).ok().map(|known| codec::encode(&known))
+    decoder::if_extended::<T>(body).map(|known| codec::encode(&known))
 }

@@ -40,8 +40,8 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("cluster", &["driver", "map", "config", "identity", "statistics", "wire::limits"]),
     ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
     ("cluster::doctor", &["config", "identity", "net::reachability", "driver::identity"]), // what a start would find, without starting
-    ("lb", &["cluster", "driver", "map", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
-    ("control", &["cluster", "driver", "lb", "config"]),   // asks a cluster and its tables, and orders
+    ("lb", &["cluster", "driver", "map", "wire::decoder", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
+    ("control", &["cluster", "driver", "lb", "config"]), // asks a cluster and its tables, and orders
     ("testing", &["cluster", "config", "identity", "net"]),
     ("dev", &[]),
     ("dev::sim", &["proto", "wire", "lb", "map::views"]), // its tests drive tables

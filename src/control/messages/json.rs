@@ -122,7 +122,7 @@ pub(in crate::control) fn of_change(change: &StateChange) -> RecordChange {
 /// Converts any MessagePack value. Bytes become `{"$bytes": "00ff"}`, extensions `{"$extension": [type, "00ff"]}`,
 /// NaN and infinities their names, and non-string keys their JSON text.
 pub fn of_value(value: &crate::Value) -> Value {
-    match value.decode::<Decoded>() {
+    match value.decode_compact::<Decoded>() {
         Ok(Decoded(decoded)) => decoded,
         // Values are validated on arrival. Should one still not convert, show its bytes.
         Err(_) => json!({ "$messagepack": hex(value.as_bytes()) }),

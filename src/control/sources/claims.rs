@@ -121,7 +121,7 @@ fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
     cluster.for_each(&BuiltIn::SourceClaim.state_type(), |record| {
         if only.is_none_or(|only| only == record.key)
             && (cluster.is_alive(&record.source_node) || cluster.is_suspected(&record.source_node))
-            && let Ok(SourceRecord { state, why, found }) = record.value.decode()
+            && let Ok(SourceRecord { state, why, found }) = record.value.decode_compact()
         {
             rows.push(SourceRow { source: record.key, node_id: record.source_node, state, why, found });
         }

@@ -45,7 +45,7 @@ fn of_issuers(cluster: &Cluster) -> Vec<(Level, String)> {
     let mut texts = Vec::from_iter(cluster.driver().renewal_fault());
     let records = cluster.states(&BuiltIn::IssuerNotice.state_type()).into_iter();
     for record in records.filter(|record| cluster.is_alive(&record.source_node)) {
-        if let Ok(notice) = record.value.decode() {
+        if let Ok(notice) = record.value.decode_compact() {
             texts.extend(of_notice(&notice, &record.source_node, &cluster.node_id()));
         }
     }

@@ -241,7 +241,7 @@ impl OrderLine {
         if is_adoption || !is_own_line {
             return None;
         }
-        let note: Author = new.value.decode().ok()?;
+        let note: Author = new.value.decode_compact().ok()?;
         Some(Self {
             signer: OrderSigner::of(cluster, NOTES, &new.key, Some(&note)),
             what: new.key,
@@ -425,7 +425,7 @@ async fn author(
         let is_overdue = noticed.elapsed() >= NOTE_WITHIN;
         if let Some(stored) = cluster.get(&notes, &key)
             && signer.is_none_or(|signer| *signer == stored.source_node)
-            && let Ok(note) = stored.value.decode::<Author>()
+            && let Ok(note) = stored.value.decode_compact::<Author>()
             && used.get(&key) != Some(&note.at_ms)
             && (is_overdue || note.at_ms >= unix_millis(started))
         {

@@ -20,7 +20,7 @@ impl OrderSigner {
         let SyncableState { source_node, deleted, value: stored, .. } =
             cluster.driver().last_write(&state_type, key)?;
         // Tables treat an unreadable record as removed.
-        let stored = if deleted { None } else { stored.decode::<V>().ok() };
+        let stored = if deleted { None } else { stored.decode_compact::<V>().ok() };
         (source_node == node_id && stored.as_ref() == value).then_some(Self { node_id, serial })
     }
 }

@@ -18,6 +18,7 @@ use crate::{
     driver::{Driver, READ_MAX},
     identity::ListOutcome,
     util::{files, sync::lock},
+    wire::decoder,
 };
 
 const MAGIC: &[u8] = b"phalanx lists 1\n";
@@ -74,7 +75,7 @@ fn read(path: &Path) -> io::Result<SavedLists> {
         return Ok(SavedLists::default());
     }
     let bytes = files::read(path)?;
-    let saved = bytes.strip_prefix(MAGIC).and_then(|encoded| rmp_serde::from_slice(encoded).ok());
+    let saved = bytes.strip_prefix(MAGIC).and_then(|encoded| decoder::from_slice(encoded).ok());
     saved.ok_or_else(|| io::Error::other("it is damaged"))
 }
 

@@ -151,9 +151,9 @@ impl EntryPast {
     /// Merges the record that has won. Returns whether it must be written again.
     fn merge(&mut self, record: &SyncableState, is_own: bool) -> Result<bool, Error> {
         let known = &self.merged;
-        let mut new = Stamped::whole(record.value.decode()?, record.version);
+        let mut new = Stamped::whole(record.value.decode_compact()?, record.version);
         let mut needs_repair = false;
-        match record.value.decode() {
+        match record.value.decode_compact() {
             Ok(Bookkeeping {
                 versions: Some(versions),
                 overridden,

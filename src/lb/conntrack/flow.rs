@@ -297,7 +297,7 @@ impl Claim {
     }
 
     pub(crate) fn from_value(value: &Value) -> Result<Self, Error> {
-        let bytes = value.decode::<serde_bytes::ByteBuf>()?;
+        let bytes = value.decode_compact::<serde_bytes::ByteBuf>()?;
         Self::parse(&bytes).ok_or_else(|| Error::Decode { source: "not a claim of a flow".into() })
     }
 

@@ -48,7 +48,7 @@ impl BalancerRecords {
     pub(crate) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
         let mut records = BTreeMap::new();
         for record in cluster.states(&BuiltIn::Balancers.state_type()) {
-            if let Ok(decoded) = record.value.decode::<BalancerRecord>() {
+            if let Ok(decoded) = record.value.decode_compact::<BalancerRecord>() {
                 records.insert(record.source_node, decoded);
             }
         }

@@ -131,7 +131,8 @@ impl Fleet {
         let is_fresh = |record: &SyncableState| {
             clock::wall_now().duration_since(record.timestamp).is_ok_and(|age| age < refresh)
         };
-        let stored = stored.filter(is_fresh).and_then(|record| record.value.decode::<BalancerRecord>().ok());
+        let stored =
+            stored.filter(is_fresh).and_then(|record| record.value.decode_compact::<BalancerRecord>().ok());
         if stored.as_ref() != Some(&own) {
             let options = Options { ttl: Some(remembered.saturating_add(2 * refresh)), urgent: false };
             let _ = cluster.broadcast_with(&of, KEY, &own, options);

@@ -10,7 +10,9 @@ use tokio::task::JoinSet;
 use super::{Fleet, Inner, recount::COUNTS_WITHIN};
 use crate::lb::{BalancerView, external::UnusedCause, live_nodes::has_tables, steering::Taken};
 use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus, Status, util::sync::lock, wire::limits::DIRECT_LEN_MAX,
+    Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
+    util::sync::lock,
+    wire::{decoder, limits::DIRECT_LEN_MAX},
 };
 
 const LOAD: &str = "phalanx.backends";
@@ -22,8 +24,6 @@ pub(super) const SERVERS: &str = "phalanx.servers";
 const GRACE: Duration = Duration::from_secs(1);
 /// A balancer's servers are sent up to this number. They are for people, who see a few hundred at once.
 const SERVERS_MAX: usize = 2_000;
-/// The deepest nesting of an answer, which bounds the recursion of its decoder.
-const DEPTH_MAX: usize = 32;
 
 /// Encodes the reports as one message, without their details if it is too long. A [`Value`](crate::Value) would hold only a few
 /// thousand backends.
@@ -44,9 +44,7 @@ fn encode_load(mut balancers: BTreeMap<String, BalancerView>) -> Result<Vec<u8>,
 }
 
 fn decode<A: DeserializeOwned>(answer: &[u8]) -> Result<A, Error> {
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(answer);
-    decoder.set_max_depth(DEPTH_MAX);
-    A::deserialize(&mut decoder).map_err(|source| Error::Decode { source: source.into() })
+    decoder::from_slice(answer).map_err(|source| Error::Decode { source: source.into() })
 }
 
 fn out_of_reach(node: &NodeId, channel: &str, reason: String) -> Error {
@@ -178,6 +176,6 @@ mod tests {
     #[test]
     fn a_deeply_nested_answer_is_refused() {
         let nested = |depth| decode::<serde::de::IgnoredAny>(&[vec![0x91; depth], vec![0xc0]].concat());
-        assert!(nested(DEPTH_MAX - 1).is_ok() && nested(DEPTH_MAX + 1).is_err() && nested(500_000).is_err());
+        assert!(nested(31).is_ok() && nested(33).is_err() && nested(500_000).is_err());
     }
 }

@@ -20,6 +20,7 @@ use super::Inner;
 use crate::lb::{drain::EarlierLoad, steering::Steering};
 use crate::types::error::OneLine;
 use crate::util::{clock, files, sync::lock};
+use crate::wire::decoder;
 
 const FORMAT: u32 = 1;
 /// Follows the upgrade socket's name, and is followed by six digits.
@@ -251,7 +252,7 @@ fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
 fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
     let mut bytes = Vec::new();
     stream.take(MESSAGE_LEN_MAX).read_to_end(&mut bytes)?;
-    rmp_serde::from_slice(&bytes).map_err(io::Error::other)
+    decoder::from_slice(&bytes).map_err(io::Error::other)
 }
 
 fn warn_of_uncounted_requests(error: &io::Error) {
@@ -271,12 +272,12 @@ mod tests {
     #[test]
     fn the_bytes_of_0_1_2_stay() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
-        let question: Question = rmp_serde::from_slice(released).unwrap();
+        let question: Question = decoder::from_slice(released).unwrap();
         assert_eq!((question.format, &question.drained), (FORMAT, &["web-1".into()].into()));
         assert_eq!(rmp_serde::to_vec_named(&question).unwrap(), released);
 
         let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
-        let answer: Answer = rmp_serde::from_slice(released).unwrap();
+        let answer: Answer = decoder::from_slice(released).unwrap();
         assert_eq!((answer.format, &answer.open), (FORMAT, &[("web-1".into(), 2)].into()));
         assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), released);
     }

@@ -26,7 +26,7 @@ use super::{clock::LimitClock, limited_keys};
 use crate::driver::{ANY_RECORD, Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
-use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine};
+use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine, wire::decoder};
 
 /// The channel of loan requests. Their fields go by position, so another format takes another number.
 pub(super) const CHANNEL: &str = "phalanx.limits.1";
@@ -379,7 +379,7 @@ impl Worker {
             let exchange = async {
                 let message = rmp_serde::to_vec(&requests).ok()?.into();
                 let answer = driver.request(&node?, CHANNEL, message, ANSWER_TIMEOUT).await.ok()?;
-                rmp_serde::from_slice(&answer).ok()
+                decoder::from_slice(&answer).ok()
             };
             (requests.to, requests.sequence, exchange.await.unwrap_or_default())
         });
@@ -398,7 +398,7 @@ impl Worker {
 
     /// Returns the encoded grants; `None` if the message is malformed, or names another sender than its own.
     fn grant_loans(&mut self, message: &DirectMessage) -> Option<Vec<u8>> {
-        let requests: LoanRequests = rmp_serde::from_slice(message.bytes()).ok()?;
+        let requests: LoanRequests = decoder::from_slice(message.bytes()).ok()?;
         if self.registry.node_of(requests.from) != Some(message.from()) {
             return None;
         }

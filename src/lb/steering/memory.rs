@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Steered, Steering, member::Orders};
 use crate::lb::{live_nodes::Moment, table::Changes};
+use crate::wire::decoder;
 
 const FORMAT: u32 = 1;
 
@@ -25,7 +26,7 @@ impl Memory {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let memory: Self = rmp_serde::from_slice(bytes).map_err(|_| "it is damaged, or another program's")?;
+        let memory: Self = decoder::from_slice(bytes).map_err(|_| "it is damaged, or another program's")?;
         match memory.format {
             FORMAT => Ok(memory),
             other => Err(format!("it has format {other}, and this version reads format {FORMAT}")),

@@ -149,7 +149,8 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
 fn publish(driver: &Driver, notice: &IssuerNotice) {
     let of = BuiltIn::IssuerNotice.state_type();
     let record = driver.read(|protocol| protocol.get(&of, KEY)).flatten();
-    let stored: IssuerNotice = record.and_then(|record| record.value.decode().ok()).unwrap_or_default();
+    let stored: IssuerNotice =
+        record.and_then(|record| record.value.decode_compact().ok()).unwrap_or_default();
     if stored == *notice {
         return;
     }

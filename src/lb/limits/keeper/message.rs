@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::hash::hash;
 use crate::lb::limits::rate::Allowance;
+use crate::wire::decoder;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
 /// The format that this node reads, which its seat announces. Format 1 has no [halves](BucketName::half), and announces
@@ -146,7 +147,7 @@ impl KeeperMessage {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        rmp_serde::from_slice(bytes).ok().filter(Self::is_valid)
+        decoder::from_slice(bytes).ok().filter(Self::is_valid)
     }
 
     fn is_valid(&self) -> bool {
@@ -169,7 +170,7 @@ impl TokenReply {
     }
 
     pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
-        let replies: Vec<Self> = rmp_serde::from_slice(bytes).ok()?;
+        let replies: Vec<Self> = decoder::from_slice(bytes).ok()?;
         replies.iter().all(|reply| is_amount(reply.used)).then_some(replies)
     }
 

@@ -100,7 +100,7 @@ impl ListEntry for LimitRule {
     type Past = ();
 
     fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<ReadEntry<Self>, Error> {
-        Ok(ReadEntry { entry: Some(record.value.decode()?), repair: None })
+        Ok(ReadEntry { entry: Some(record.value.decode_compact()?), repair: None })
     }
 }
 

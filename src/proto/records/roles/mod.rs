@@ -144,7 +144,7 @@ pub(in crate::proto) fn review_soon(cx: &mut Context) {
 
 fn orders_to_forget(store: &Store) -> Vec<Forget> {
     let read = |(record, _): (SyncableState, u64)| {
-        let (epoch, incarnation) = record.value.decode().ok()?;
+        let (epoch, incarnation) = record.value.decode_compact().ok()?;
         Some(Forget { node_id: NodeId::new(record.key).ok()?, epoch, incarnation })
     };
     store.live(&BuiltIn::Forget.state_type()).filter_map(read).collect()

@@ -55,7 +55,12 @@ impl OrderGuard {
 /// The setting that a member has published since its last start.
 fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
     let mut records = store.of_source(&BuiltIn::RoleSetting.state_type(), &member.body.node_id).into_iter();
-    records.find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?.0.value.decode().ok()
+    records
+        .find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?
+        .0
+        .value
+        .decode_compact()
+        .ok()
 }
 
 impl Protocol {

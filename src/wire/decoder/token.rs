@@ -1,0 +1,67 @@
+//! Reads the markers of MessagePack, in the order of its specification.
+
+pub(super) const NIL: u8 = 0xc0;
+
+/// A scalar, or the header of an array or map with its length.
+pub(super) enum WireToken<'a> {
+    Nil,
+    Bool(bool),
+    Unsigned(u64),
+    Signed(i64),
+    Float(f64),
+    /// The bytes of a string, which may be invalid UTF-8.
+    Text(&'a [u8]),
+    Bytes(&'a [u8]),
+    Array(u32),
+    Map(u32),
+}
+
+impl<'a> WireToken<'a> {
+    /// Consumes the first token of `rest`. Returns `None` if it is cut short, reserved or an extension.
+    pub(super) fn take(rest: &mut &'a [u8]) -> Option<Self> {
+        let [marker] = chunk(rest)?;
+        Some(match marker {
+            0x00..=0x7f => Self::Unsigned(marker.into()),
+            0x80..=0x8f => Self::Map((marker & 0x0f).into()),
+            0x90..=0x9f => Self::Array((marker & 0x0f).into()),
+            0xa0..=0xbf => Self::Text(body((marker & 0x1f).into(), rest)?),
+            NIL => Self::Nil,
+            0xc2 => Self::Bool(false),
+            0xc3 => Self::Bool(true),
+            0xc4 => Self::Bytes(body(u8::from_be_bytes(chunk(rest)?).into(), rest)?),
+            0xc5 => Self::Bytes(body(u16::from_be_bytes(chunk(rest)?).into(), rest)?),
+            0xc6 => Self::Bytes(body(u32::from_be_bytes(chunk(rest)?), rest)?),
+            0xca => Self::Float(f32::from_be_bytes(chunk(rest)?).into()),
+            0xcb => Self::Float(f64::from_be_bytes(chunk(rest)?)),
+            0xcc => Self::Unsigned(u8::from_be_bytes(chunk(rest)?).into()),
+            0xcd => Self::Unsigned(u16::from_be_bytes(chunk(rest)?).into()),
+            0xce => Self::Unsigned(u32::from_be_bytes(chunk(rest)?).into()),
+            0xcf => Self::Unsigned(u64::from_be_bytes(chunk(rest)?)),
+            0xd0 => Self::Signed(i8::from_be_bytes(chunk(rest)?).into()),
+            0xd1 => Self::Signed(i16::from_be_bytes(chunk(rest)?).into()),
+            0xd2 => Self::Signed(i32::from_be_bytes(chunk(rest)?).into()),
+            0xd3 => Self::Signed(i64::from_be_bytes(chunk(rest)?)),
+            0xd9 => Self::Text(body(u8::from_be_bytes(chunk(rest)?).into(), rest)?),
+            0xda => Self::Text(body(u16::from_be_bytes(chunk(rest)?).into(), rest)?),
+            0xdb => Self::Text(body(u32::from_be_bytes(chunk(rest)?), rest)?),
+            0xdc => Self::Array(u16::from_be_bytes(chunk(rest)?).into()),
+            0xdd => Self::Array(u32::from_be_bytes(chunk(rest)?)),
+            0xde => Self::Map(u16::from_be_bytes(chunk(rest)?).into()),
+            0xdf => Self::Map(u32::from_be_bytes(chunk(rest)?)),
+            0xe0..=0xff => Self::Signed(marker.cast_signed().into()),
+            0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
+        })
+    }
+}
+
+fn chunk<const LEN: usize>(rest: &mut &[u8]) -> Option<[u8; LEN]> {
+    let (chunk, after) = rest.split_first_chunk()?;
+    *rest = after;
+    Some(*chunk)
+}
+
+fn body<'a>(len: u32, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (body, after) = rest.split_at_checked(len as usize)?;
+    *rest = after;
+    Some(body)
+}
