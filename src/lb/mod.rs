@@ -105,7 +105,6 @@ mod record_check;
 pub(crate) mod registers;
 #[cfg(all(feature = "control", unix))]
 pub(crate) mod roll_claim;
-mod small_map;
 pub(crate) mod steering;
 pub(crate) mod table;
 #[cfg(test)]

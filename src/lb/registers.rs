@@ -7,9 +7,11 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
 use super::pending_puts::PendingPuts;
-use super::small_map::SmallMap;
 use crate::util::sync::DeferredLogs;
-use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine};
+use crate::{
+    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine,
+    util::small_map::SmallMap,
+};
 
 /// A write that a table requests from the core.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,6 +12,7 @@ pub(crate) mod human;
 pub(crate) mod log_backoff;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
 pub mod shown;
+pub(crate) mod small_map;
 pub(crate) mod step_lock;
 pub(crate) mod sync;
 #[cfg(any(feature = "cli", all(feature = "control", unix)))]

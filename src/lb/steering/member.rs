@@ -11,7 +11,8 @@ use super::{
     pool::PoolEntry,
 };
 use crate::lb::network::{self, IpNetwork};
-use crate::lb::{Backend, HealthStatus, live_nodes::Moment, small_map::SmallMap};
+use crate::lb::{Backend, HealthStatus, live_nodes::Moment};
+use crate::util::small_map::SmallMap;
 
 /// A backend in a balancer's own configuration: see [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
