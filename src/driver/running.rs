@@ -41,7 +41,7 @@ use crate::{
     },
     net::Transport,
     proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
-    util::{clock, step_lock::StepLock, sync::lock},
+    util::{clock, small_map::SmallMap, step_lock::StepLock, sync::lock},
 };
 
 #[cfg(feature = "metrics")]
@@ -100,7 +100,7 @@ pub(crate) struct Running {
     pub(super) crypto: Arc<IdentityCrypto>,
     /// Revocation lists from peers, which are too slow to verify under the lock.
     lists: mpsc::Sender<(NodeId, List)>,
-    pub(super) history: Mutex<BTreeMap<NodeId, LinkHistory>>,
+    pub(super) history: Mutex<SmallMap<NodeId, LinkHistory>>,
     /// The address of another live process with this node's id, according to a seed.
     incumbent: Mutex<Option<String>>,
     /// A seed has admitted this node.
@@ -319,7 +319,7 @@ impl Core {
 #[derive(Default)]
 pub(super) struct SeedWakers {
     pub(super) last: u64,
-    pub(super) waiting: BTreeMap<u64, Arc<Notify>>,
+    pub(super) waiting: SmallMap<u64, Arc<Notify>>,
 }
 
 impl SeedWakers {

@@ -18,7 +18,10 @@ use super::{
     subject_terms::Enrolled,
     x509::{self, Facts, ListFacts, Scope},
 };
-use crate::{Error, util::sync::lock};
+use crate::{
+    Error,
+    util::{small_map::SmallMap, sync::lock},
+};
 
 /// The bits of an issuer id that distinguish its lists of different scopes.
 const PART: u64 = 0xff_ffff;
@@ -41,7 +44,7 @@ pub(crate) struct RevocationList {
     /// Serial numbers, with the time of revocation in seconds since 1970.
     revoked: BTreeMap<Vec<u8>, i64>,
     /// Signature checks by issuer id, cached because checking a long list takes milliseconds.
-    verdicts: Mutex<BTreeMap<u64, bool>>,
+    verdicts: Mutex<SmallMap<u64, bool>>,
 }
 
 impl PartialEq for RevocationList {

@@ -1,10 +1,14 @@
 //! The metrics of rate limit checks.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::sync::Mutex;
 
 use metrics::{Counter, counter, describe_counter, describe_gauge, gauge};
 
-use crate::{NodeId, lb::LimitStats, util::sync::lock};
+use crate::{
+    NodeId,
+    lb::LimitStats,
+    util::{small_map::SmallMap, sync::lock},
+};
 
 const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";
@@ -30,7 +34,7 @@ pub struct LimitMeter {
     node_id: String,
     unmatched: Counter,
     /// The checks of each rule, by [`CheckOutcome`].
-    rules: Mutex<BTreeMap<String, [Counter; 3]>>,
+    rules: Mutex<SmallMap<String, [Counter; 3]>>,
 }
 
 impl LimitMeter {

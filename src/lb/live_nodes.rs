@@ -6,7 +6,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::driver::Presence;
 pub(crate) use crate::map::feed::Moment;
-use crate::{NodeId, NodeStatus};
+use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets it. Such a node is
 /// assigned no health checks, trial requests or flows, drains do not wait for it, and its reports are ignored.
@@ -79,13 +79,13 @@ pub(crate) enum Sight {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Live {
     pub(crate) me: NodeId,
-    pub(crate) nodes: BTreeMap<NodeId, LiveNode>,
+    pub(crate) nodes: SmallMap<NodeId, LiveNode>,
     pub(crate) sight: Sight,
 }
 
 impl Live {
     pub(crate) fn alone(me: NodeId) -> Self {
-        Self { nodes: BTreeMap::from([(me.clone(), LiveNode::alive(None))]), me, sight: Sight::Whole }
+        Self { nodes: SmallMap::from([(me.clone(), LiveNode::alive(None))]), me, sight: Sight::Whole }
     }
 
     /// Builds the view, and returns when it next changes by itself. Each member comes with the end of its grace period.
@@ -94,7 +94,7 @@ impl Live {
         members: impl IntoIterator<Item = (NodeId, Presence, Moment)>,
         now: Moment,
     ) -> (Self, Option<Moment>) {
-        let mut nodes = BTreeMap::new();
+        let mut nodes = SmallMap::new();
         let mut next = None::<Moment>;
         for (id, Presence { status, is_doubtful, epoch, returns, zone, .. }, ends) in members {
             let is_recent = now < ends;
@@ -128,7 +128,7 @@ impl Live {
     /// The view of a stopped node: members that were alive at the stop may still be.
     pub(crate) fn stopped(&self) -> Self {
         let mut live = Self { sight: Sight::None, ..self.clone() };
-        for (node, peer) in &mut live.nodes {
+        for (node, peer) in live.nodes.iter_mut() {
             if *node != self.me && peer.may_live() {
                 peer.standing = Liveness::Unreachable;
                 peer.is_recent = true;
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn each_node_is_chosen_about_as_often_as_any_other() {
         let live = live(10);
-        let mut first = BTreeMap::<_, usize>::new();
+        let mut first = SmallMap::<_, usize>::new();
         for key in 0..10_000_u32 {
             *first.entry(chosen(live.alive_in(None), &key.to_be_bytes(), 1)[0]).or_default() += 1;
         }

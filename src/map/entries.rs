@@ -6,7 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use super::{fingerprints::RecordName, sharded::SHARDS, views::Views};
-use crate::{Error, Value, util::sync::lock};
+use crate::{
+    Error, Value,
+    util::{small_map::SmallMap, sync::lock},
+};
 
 /// The keys that a new stream lists at once. It lists the others as it is read, so that it never holds up a writer.
 const LISTED_AT_ONCE: usize = 1_024;
@@ -33,7 +36,7 @@ pub(super) struct MapEntries<V> {
 
 #[derive(Default)]
 struct Streams {
-    by_id: BTreeMap<u64, Unreported>,
+    by_id: SmallMap<u64, Unreported>,
     last_id: u64,
     is_closed: bool,
 }

@@ -1,17 +1,16 @@
 //! The maps of one node, so that opening a name again costs no second copy.
 
 use std::any::{Any, TypeId};
-use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock, Weak};
 
 use super::{entries::TypedEntries, replica::Replica};
 use crate::driver::Driver;
 use crate::util::sync::{read, write};
-use crate::{Error, StateType};
+use crate::{Error, StateType, util::small_map::SmallMap};
 
 /// The maps by name and by the program's type.
 #[derive(Default)]
-pub(crate) struct OpenMaps(RwLock<BTreeMap<(StateType, TypeId), OpenMap>>);
+pub(crate) struct OpenMaps(RwLock<SmallMap<(StateType, TypeId), OpenMap>>);
 
 struct OpenMap {
     replica: Weak<Replica>,

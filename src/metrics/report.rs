@@ -1,14 +1,14 @@
 //! Exports `Stats` as counters and gauges. Remembers the last values, because the facade takes increments.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use metrics::{Label, Unit, counter, gauge, with_recorder};
 
 use super::{HISTOGRAMS, Levels, Queue};
-use crate::{NodeStatus, ProviderStats, Stats};
+use crate::{NodeStatus, ProviderStats, Stats, util::small_map::SmallMap};
 
 /// Distinct values of a label that peers choose. Recorders keep every series for ever.
 const NAMES_MAX: usize = 64;
@@ -23,9 +23,9 @@ type Series = (String, Vec<(&'static str, String)>);
 #[derive(Default)]
 pub(crate) struct Reporter {
     node_id: String,
-    counters: BTreeMap<Series, u64>,
+    counters: SmallMap<Series, u64>,
     /// Whether each gauge was set in this update; the others fall to zero.
-    gauges: BTreeMap<Series, bool>,
+    gauges: SmallMap<Series, bool>,
     zones: Names,
     types: Names,
 }
@@ -107,8 +107,8 @@ impl Reporter {
     fn measure_members(&mut self, stats: &Stats) {
         describe_gauge("phalanx_members", Unit::Count, "Known nodes, including this one.");
         describe_gauge("phalanx_zone_unreachable", Unit::Count, "1 while no node of the zone answers.");
-        let mut members = BTreeMap::<_, usize>::new();
-        let mut lost = BTreeMap::<_, bool>::new();
+        let mut members = SmallMap::<_, usize>::new();
+        let mut lost = SmallMap::<_, bool>::new();
         for (zone, of) in &stats.membership.zones {
             let zone = self.zones.bounded(zone);
             for (status, count) in [
@@ -189,7 +189,7 @@ impl Reporter {
             self.measure(name, &[], value);
         }
         describe_gauge("phalanx_records", Unit::Count, "Stored records, without tombstones.");
-        let mut records = BTreeMap::<_, usize>::new();
+        let mut records = SmallMap::<_, usize>::new();
         for (state_type, count) in &levels.records {
             *records.entry(self.types.bounded(state_type.as_str())).or_default() += count;
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     NodeId,
-    util::{backoff, sync::lock},
+    util::{backoff, small_map::SmallMap, sync::lock},
     wire::limits::{self, RateBudget},
 };
 
@@ -156,7 +156,7 @@ impl Budgets {
 
 /// Each peer's budgets. They outlive its connections, or a new handshake would refill them.
 #[derive(Default)]
-pub(crate) struct PeerBudgets(BTreeMap<NodeId, Arc<Mutex<Budgets>>>);
+pub(crate) struct PeerBudgets(SmallMap<NodeId, Arc<Mutex<Budgets>>>);
 
 impl PeerBudgets {
     /// Forgets the full budgets of peers without a connection.
@@ -181,7 +181,7 @@ impl PeerBudgets {
 
 /// Peers disconnected for exceeding a budget: how often, and until when they are refused.
 #[derive(Default)]
-pub(crate) struct Penalties(BTreeMap<NodeId, (u32, Instant)>);
+pub(crate) struct Penalties(SmallMap<NodeId, (u32, Instant)>);
 
 impl Penalties {
     /// Forgets peers that have behaved for the length of the longest ban.

@@ -1,17 +1,19 @@
 //! Limits the direct messages in flight on each channel, so that a slow handler holds up only its own.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{util::sync::lock, wire::limits::DIRECT_OPEN_MAX};
+use crate::{
+    util::{small_map::SmallMap, sync::lock},
+    wire::limits::DIRECT_OPEN_MAX,
+};
 
 /// The places for messages to one node, by header. So a `send`, which waits only for its receipt, does not queue behind
 /// the requests of its channel.
 #[derive(Default)]
-pub(crate) struct ChannelLanes(Mutex<BTreeMap<Bytes, Weak<Semaphore>>>);
+pub(crate) struct ChannelLanes(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 
 impl ChannelLanes {
     /// Waits for a place, which is free again when the result is dropped.

@@ -9,7 +9,7 @@
 //!   one host fail in both directions.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Mutex,
     time::Duration,
@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    util::{clock, sync::lock},
+    util::{clock, small_map::SmallMap, sync::lock},
     wire::{
         limits::HANDSHAKE,
         path::{FAR, PathCondition, PathReport},
@@ -50,7 +50,7 @@ struct DialHistory {
     /// The node has a zone, so the cluster may have several sites.
     has_zone: bool,
     /// The distance of each host when it was last connected.
-    hosts: BTreeMap<IpAddr, HostDistance>,
+    hosts: SmallMap<IpAddr, HostDistance>,
     /// The addresses whose latest dial has had no answer, or none yet.
     unanswered: BTreeSet<SocketAddr>,
     /// The end of the pause that a full link has caused.

@@ -1,10 +1,11 @@
 //! Detects dials that reach this very process through an address not known to be its own. Both ends of a connection
 //! share a TLS exporter secret, so no other process can fake a match.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::sync::Mutex;
 
 use quinn::Connection;
 
+use crate::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
 /// Exported keying material (RFC 8446 §7.5).
@@ -12,7 +13,7 @@ type Secret = [u8; 32];
 
 /// Seed dials in progress, and whether each arrived at this node.
 #[derive(Default)]
-pub(super) struct OwnDials(Mutex<BTreeMap<Secret, bool>>);
+pub(super) struct OwnDials(Mutex<SmallMap<Secret, bool>>);
 
 /// Registers a dial until dropped.
 pub(super) struct OwnDial<'a> {

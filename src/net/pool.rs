@@ -1,7 +1,7 @@
 //! The table of connections, one per peer: which of two stays, what waits for a dial, which to evict. Does no I/O.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use crate::{
     NodeId,
     net::{Closed, conn::Conn},
+    util::small_map::SmallMap,
     wire::CloseCode,
 };
 
@@ -24,9 +25,9 @@ const DIAL_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(crate) struct ConnectionPool {
-    slots: BTreeMap<NodeId, Slot>,
+    slots: SmallMap<NodeId, Slot>,
     /// Every admitted connection, those that are being closed included.
-    all: BTreeMap<u64, Arc<Conn>>,
+    all: SmallMap<u64, Arc<Conn>>,
     stopped: bool,
     uses: u64,
 }

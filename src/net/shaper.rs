@@ -6,7 +6,6 @@
 
 use std::{
     cell::Cell,
-    collections::BTreeMap,
     net::SocketAddr,
     sync::{
         Arc, Mutex,
@@ -19,7 +18,7 @@ use quinn::Connection;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    util::{clock, sync::lock},
+    util::{clock, small_map::SmallMap, sync::lock},
     wire::limits::FRAME,
 };
 
@@ -50,7 +49,7 @@ pub(super) struct Shapers {
     /// Whether `peers` has any, so that other nodes take no lock for each packet.
     is_any: AtomicBool,
     /// The rate, and when the packets so far will have passed at it.
-    peers: Mutex<BTreeMap<SocketAddr, (u64, Instant)>>,
+    peers: Mutex<SmallMap<SocketAddr, (u64, Instant)>>,
 }
 
 impl Shapers {

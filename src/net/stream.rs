@@ -1,7 +1,6 @@
 //! Bidirectional streams: oversized messages, push-pull exchanges and echoes. The first byte gives a stream's kind.
 
 use std::{
-    collections::BTreeMap,
     convert::Infallible,
     sync::{
         Arc, Mutex,
@@ -31,7 +30,7 @@ use crate::{
         },
         progress::{Inflow, Outflow, on_path, while_delivering, write_long},
     },
-    util::{clock, sync::lock},
+    util::{clock, small_map::SmallMap, sync::lock},
     wire::{
         CloseCode, StreamEvent, StreamId, codec,
         limits::{
@@ -187,7 +186,7 @@ fn closed_for(fault: &FrameFault) -> Closed {
 
 /// The exchanges in progress, ours and the peers'.
 #[derive(Default)]
-pub(crate) struct Streams(Mutex<BTreeMap<StreamId, Handle>>);
+pub(crate) struct Streams(Mutex<SmallMap<StreamId, Handle>>);
 
 /// Dropping it resets the stream.
 struct Handle {

@@ -4,7 +4,7 @@
 //! pushed unasked. Lists are opaque here; the host verifies them. A list that does not fit a frame is fetched piece by
 //! piece.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ pub(crate) use super::crypto::List;
 use crate::NodeId;
 use crate::proto::membership::detection::schedule::log10_ceil;
 use crate::proto::{Context, CoreCrypto, Now, Output, Protocol, Time};
+use crate::util::small_map::SmallMap;
 use crate::wire::{
     ListHead, ListHeads, ListPiece, Malformed, NeedList, NeedPiece, Packet, TheList, kind, limits,
 };
@@ -89,11 +90,11 @@ impl Asked {
 /// The lists in force and the requests for newer ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lists {
-    held: BTreeMap<u64, List>,
-    asked: BTreeMap<(u64, NodeId), Asked>,
-    distrusted: BTreeMap<NodeId, Time>,
+    held: SmallMap<u64, List>,
+    asked: SmallMap<(u64, NodeId), Asked>,
+    distrusted: SmallMap<NodeId, Time>,
     /// The age of the list last sent to each peer, the index of the piece, and when it was sent.
-    served: BTreeMap<(u64, NodeId), (Bytes, u32, Time)>,
+    served: SmallMap<(u64, NodeId), (Bytes, u32, Time)>,
     /// Remaining gossip ticks that repeat the advertisement, in case it was lost.
     ticks: u32,
 }
@@ -256,7 +257,7 @@ impl Lists {
     }
 
     fn ask_again(&mut self, cx: &mut Context) {
-        for (&(issuer, ref peer), asked) in &mut self.asked {
+        for (&(issuer, ref peer), asked) in self.asked.iter_mut() {
             let is_lacking = self.held.get(&issuer).is_none_or(|held| held.age < asked.promised);
             let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
             // A second copy would only queue behind the first.

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::NodeId;
 use crate::proto::membership::table::claims::ClaimCheck;
 use crate::proto::{CoreCrypto, EntryKey, Io, Now, Protocol, Ranges, Time};
+use crate::util::small_map::SmallMap;
 use crate::wire::Wants;
 
 /// The most entries in each map. Data beyond that is counted each time it arrives.
@@ -18,7 +19,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnknownRoots {
     /// When each chain last arrived, by node and hash.
-    chains: BTreeMap<(NodeId, u64), Time>,
+    chains: SmallMap<(NodeId, u64), Time>,
     counted: BTreeMap<EntryKey, Ranges>,
     /// Refused records by sender, so that one peer cannot block the genuine records from another.
     refused: BTreeMap<(NodeId, EntryKey), Refused>,

@@ -1,8 +1,10 @@
 //! Back-off for recurring warnings: a fault is logged at once, then at growing intervals with a count.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::util::small_map::SmallMap;
 
 /// The pauses after the first, the second and each later line.
 const PAUSES: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(600), Duration::from_secs(3_600)];
@@ -52,7 +54,7 @@ impl Repeats {
 /// The back-offs of related faults, by key.
 #[derive(Debug)]
 pub(crate) struct Faults<K> {
-    each: BTreeMap<K, Repeats>,
+    each: SmallMap<K, Repeats>,
     others: Repeats,
 }
 
@@ -64,7 +66,7 @@ impl<K> Default for Faults<K> {
 
 impl<K> Faults<K> {
     pub(crate) const fn new() -> Self {
-        Self { each: BTreeMap::new(), others: Repeats::new() }
+        Self { each: SmallMap::new(), others: Repeats::new() }
     }
 }
 

@@ -1,18 +1,31 @@
-//! An ordered map for a few entries, of which a table has one for each backend.
+//! An ordered map in a sorted vector, with the methods of `BTreeMap`.
 //!
-//! A `BTreeMap` allocates room for eleven entries with its first: 2 kB for a single health report.
+//! A B-tree compiles to several times as much code, again for each type of its entries. It also allocates room for eleven
+//! entries with its first: 2 kB for a single health report.
+//!
+//! An insertion or removal moves the entries behind it. So use this type for members, zones, pools, state types and open requests,
+//! and a B-tree for whatever grows with records or backends, or with the length of a peer's message.
 
-/// Entries in the order of their keys, without spare room.
-#[derive(Clone, Debug, PartialEq)]
+#[cfg(test)]
+mod tests;
+
+use std::{borrow::Borrow, fmt, iter, mem, ops::Index, slice, vec};
+
+/// A map has no spare room up to this length, because a table has such a map for each backend.
+const EXACT_LEN_MAX: usize = 64;
+
+/// Entries in the order of their keys.
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
 
-impl<K, V> Default for SmallMap<K, V> {
-    fn default() -> Self {
+/// An iterator over a part of each entry. An `impl Iterator` would borrow the map until the end of its scope.
+type Parts<'a, K, V, Part> = iter::Map<slice::Iter<'a, (K, V)>, fn(&'a (K, V)) -> Part>;
+
+impl<K, V> SmallMap<K, V> {
+    pub(crate) const fn new() -> Self {
         Self(Vec::new())
     }
-}
 
-impl<K: Ord, V> SmallMap<K, V> {
     pub(crate) const fn len(&self) -> usize {
         self.0.len()
     }
@@ -21,59 +34,205 @@ impl<K: Ord, V> SmallMap<K, V> {
         self.0.is_empty()
     }
 
-    pub(crate) fn contains_key(&self, key: &K) -> bool {
+    pub(crate) fn clear(&mut self) {
+        self.0 = Vec::new();
+    }
+
+    pub(crate) fn retain(&mut self, mut keeps: impl FnMut(&K, &mut V) -> bool) {
+        self.0.retain_mut(|(key, value)| keeps(key, value));
+        self.release_room();
+    }
+
+    pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
+        if self.is_empty() { None } else { Some(self.remove_at(0)) }
+    }
+
+    pub(crate) fn iter(&self) -> Parts<'_, K, V, (&K, &V)> {
+        self.0.iter().map(|(key, value)| (key, value))
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
+        self.0.iter_mut().map(|(key, value)| (&*key, value))
+    }
+
+    pub(crate) fn keys(&self) -> Parts<'_, K, V, &K> {
+        self.0.iter().map(|(key, _)| key)
+    }
+
+    pub(crate) fn values(&self) -> Parts<'_, K, V, &V> {
+        self.0.iter().map(|(_, value)| value)
+    }
+
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.0.iter_mut().map(|(_, value)| value)
+    }
+
+    pub(crate) fn into_keys(self) -> impl Iterator<Item = K> {
+        self.0.into_iter().map(|(key, _)| key)
+    }
+
+    pub(crate) fn into_values(self) -> impl DoubleEndedIterator<Item = V> {
+        self.0.into_iter().map(|(_, value)| value)
+    }
+
+    fn insert_at(&mut self, at: usize, key: K, value: V) {
+        if self.len() < EXACT_LEN_MAX {
+            self.0.reserve_exact(1);
+        }
+        self.0.insert(at, (key, value));
+    }
+
+    fn remove_at(&mut self, at: usize) -> (K, V) {
+        let entry = self.0.remove(at);
+        self.release_room();
+        entry
+    }
+
+    /// Frees the memory that a burst has taken. Room for a few entries stays, so that a request need not allocate.
+    fn release_room(&mut self) {
+        if self.0.capacity() > 4 * self.len() + 8 {
+            self.0.shrink_to_fit();
+        }
+    }
+}
+
+impl<K: Ord, V> SmallMap<K, V> {
+    pub(crate) fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
         self.find(key).is_ok()
     }
 
-    pub(crate) fn get(&self, key: &K) -> Option<&V> {
+    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
         Some(&self.0[self.find(key).ok()?].1)
     }
 
-    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+    pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    where
+        K: Borrow<Q>,
+    {
         let at = self.find(key).ok()?;
         Some(&mut self.0[at].1)
     }
 
-    pub(crate) fn insert(&mut self, key: K, value: V) {
+    pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
-            Ok(at) => self.0[at].1 = value,
+            Ok(at) => Some(mem::replace(&mut self.0[at].1, value)),
             Err(at) => {
-                self.0.reserve_exact(1);
-                self.0.insert(at, (key, value));
+                self.insert_at(at, key, value);
+                None
             }
         }
     }
 
-    pub(crate) fn remove(&mut self, key: &K) {
-        if let Ok(at) = self.find(key) {
-            self.0.remove(at);
+    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        let at = self.find(key).ok()?;
+        Some(self.remove_at(at).1)
+    }
+
+    pub(crate) const fn entry(&mut self, key: K) -> SmallEntry<'_, K, V> {
+        SmallEntry { map: self, key }
+    }
+
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<usize, usize>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.binary_search_by(|(other, _)| other.borrow().cmp(key))
+    }
+}
+
+/// The place of a key that a map may lack.
+pub(crate) struct SmallEntry<'a, K, V> {
+    map: &'a mut SmallMap<K, V>,
+    key: K,
+}
+
+impl<'a, K: Ord, V> SmallEntry<'a, K, V> {
+    pub(crate) fn or_insert(self, value: V) -> &'a mut V {
+        self.or_insert_with(|| value)
+    }
+
+    pub(crate) fn or_default(self) -> &'a mut V
+    where
+        V: Default,
+    {
+        self.or_insert_with(V::default)
+    }
+
+    pub(crate) fn or_insert_with(self, value: impl FnOnce() -> V) -> &'a mut V {
+        let at = match self.map.find(&self.key) {
+            Ok(at) => at,
+            Err(at) => {
+                self.map.insert_at(at, self.key, value());
+                at
+            }
+        };
+        &mut self.map.0[at].1
+    }
+}
+
+impl<K, V> Default for SmallMap<K, V> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SmallMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SmallMap<K, V> {
+    type Output = V;
+
+    fn index(&self, key: &Q) -> &V {
+        self.get(key).expect("the caller knows that the map has the key")
+    }
+}
+
+impl<K: Ord, V> Extend<(K, V)> for SmallMap<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
+        for (key, value) in entries {
+            self.insert(key, value);
         }
     }
+}
 
-    pub(crate) fn retain(&mut self, mut keeps: impl FnMut(&K, &V) -> bool) {
-        self.0.retain(|(key, value)| keeps(key, value));
+impl<K: Ord, V> FromIterator<(K, V)> for SmallMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut map = Self::new();
+        map.extend(entries);
+        map
     }
+}
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
-        self.0.iter().map(|(key, value)| (key, value))
+impl<K: Ord, V, const LEN: usize> From<[(K, V); LEN]> for SmallMap<K, V> {
+    fn from(entries: [(K, V); LEN]) -> Self {
+        entries.into_iter().collect()
     }
+}
 
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
-        self.0.iter().map(|(key, _)| key)
-    }
+impl<K, V> IntoIterator for SmallMap<K, V> {
+    type Item = (K, V);
+    type IntoIter = vec::IntoIter<(K, V)>;
 
-    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
-        self.0.iter().map(|(_, value)| value)
-    }
-
-    fn find(&self, key: &K) -> Result<usize, usize> {
-        self.0.binary_search_by(|(other, _)| other.cmp(key))
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
     }
 }
 
 impl<'a, K, V> IntoIterator for &'a SmallMap<K, V> {
     type Item = &'a (K, V);
-    type IntoIter = std::slice::Iter<'a, (K, V)>;
+    type IntoIter = slice::Iter<'a, (K, V)>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.iter()

@@ -4,10 +4,7 @@
 //! the lowest id claims the source, and of two claims the lower id's stands. This is no lock: both halves of an evenly
 //! split cluster have a writer. Their writes merge, and the one writer after the split corrects the result.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -22,7 +19,7 @@ use crate::{
         },
     },
     types::built_in::BuiltIn,
-    util::clock,
+    util::{clock, small_map::SmallMap},
 };
 
 /// A record expires, so that a node that has restarted without the source loses its claim.
@@ -142,7 +139,7 @@ pub(in crate::control) fn running(cluster: &Cluster) -> BTreeSet<String> {
 
 /// The names of the sources that no node can write, or whose writer cannot follow its answer.
 pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
-    let mut best = BTreeMap::new();
+    let mut best = SmallMap::new();
     for row in list(cluster).sources {
         best.entry(row.source).or_insert(row.why);
     }

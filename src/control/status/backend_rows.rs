@@ -21,7 +21,7 @@ use crate::{
         external::UnusedCause,
         fleet::BalancerRecords,
     },
-    util::shown::listed,
+    util::{shown::listed, small_map::SmallMap},
 };
 
 /// Lists all backends, or only one, with the open connections at each balancer.
@@ -117,7 +117,7 @@ fn described(mut view: BackendView, listing: Listing, is_whole: bool) -> Backend
 
 /// Adds at how many balancers a backend takes requests, unless all do or an order keeps it out.
 fn add_use(row: &mut BackendRow) {
-    let mut places = BTreeMap::<_, Vec<_>>::new();
+    let mut places = SmallMap::<_, Vec<_>>::new();
     for at in &row.balancers {
         if let Some(why) = at.why_unused() {
             places.entry(why).or_default().push(at.place());

@@ -1,6 +1,6 @@
 //! Replication latency of recent changes, per writer. Depends on the wall clocks of writer and reader.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use serde_json::Map;
 
@@ -10,6 +10,7 @@ use crate::{
         Service,
         messages::{json::millis, node_answers::LatencyRow},
     },
+    util::small_map::SmallMap,
 };
 
 /// Timeout of one wait for the initial sync, which is then retried.
@@ -28,7 +29,7 @@ pub(in crate::control) async fn measure(service: &Service) {
 
 /// Each writer's sample count, median and 99th percentile.
 pub(in crate::control) fn rows(samples: impl IntoIterator<Item = (NodeId, Duration)>) -> Vec<LatencyRow> {
-    let mut writers: BTreeMap<NodeId, Vec<Duration>> = BTreeMap::new();
+    let mut writers: SmallMap<NodeId, Vec<Duration>> = SmallMap::new();
     for (writer, took) in samples {
         writers.entry(writer).or_default().push(took);
     }

@@ -21,7 +21,10 @@ use crate::{
         BackendState, BackendView, BalancerCondition, Fleet, HoldCause, external::UnusedCause,
         fleet::BalancerRecords, roll_claim::RollClaim,
     },
-    util::shown::{self, listed},
+    util::{
+        shown::{self, listed},
+        small_map::SmallMap,
+    },
 };
 
 /// The most characters of a cause that the summary quotes.
@@ -259,8 +262,8 @@ impl Seen {
             .filter(|(name, ..)| !self.reached_through.contains_key(name))
             .map(|(.., zone)| zone)
             .collect();
-        let mut zones = BTreeMap::new();
-        let mut nodes = BTreeMap::new();
+        let mut zones = SmallMap::new();
+        let mut nodes = SmallMap::new();
         for (name, _, zone) in alive() {
             let Some(helper) = self.reached_through.get(name) else { continue };
             if zone.is_empty() || with_direct.contains(zone) {

@@ -2,7 +2,6 @@
 //! bounded queue, so it cannot affect anything else.
 
 use std::{
-    collections::BTreeMap,
     fmt,
     pin::Pin,
     sync::{
@@ -33,6 +32,7 @@ use crate::{
         clock,
         log_backoff::Repeats,
         shown::one_line,
+        small_map::SmallMap,
         sync::{discard, lock, read, write},
     },
     wire::{
@@ -139,7 +139,7 @@ impl Driver {
 type PendingReply = Pin<Box<dyn Future<Output = Result<Reply, DirectFault>> + Send>>;
 
 pub(in crate::driver) struct Channels {
-    readers: RwLock<BTreeMap<String, Arc<Channel>>>,
+    readers: RwLock<SmallMap<String, Arc<Channel>>>,
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
     threads: Arc<Threads>,
@@ -380,7 +380,7 @@ struct Quota {
 #[derive(Default)]
 struct Usage {
     all: Used,
-    of_peer: BTreeMap<NodeId, Used>,
+    of_peer: SmallMap<NodeId, Used>,
 }
 
 #[derive(Clone, Copy, Default)]

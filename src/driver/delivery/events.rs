@@ -2,7 +2,6 @@
 //! own thread, so a slow or panicking reader affects no other.
 
 use std::{
-    collections::BTreeMap,
     fmt, io,
     pin::Pin,
     sync::{
@@ -23,6 +22,7 @@ use crate::{
     types::error::OneLine,
     util::{
         clock,
+        small_map::SmallMap,
         sync::{guarded, read, write},
     },
 };
@@ -44,7 +44,7 @@ pub(crate) trait Publishable: Clone + Send + Sync + 'static {
 type Callback<T> = dyn Fn(&T) + Send + Sync;
 
 pub(crate) struct Subscribers<T> {
-    readers: RwLock<BTreeMap<u64, Reader<T>>>,
+    readers: RwLock<SmallMap<u64, Reader<T>>>,
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
     closed: AtomicBool,

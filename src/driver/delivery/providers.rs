@@ -26,6 +26,7 @@ use crate::{
     util::{
         clock,
         log_backoff::Repeats,
+        small_map::SmallMap,
         sync::{guarded, lock, read, write},
     },
     wire::limits,
@@ -40,7 +41,7 @@ const RETRY: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(in crate::driver) struct Providers {
-    workers: RwLock<BTreeMap<StateType, Arc<Worker>>>,
+    workers: RwLock<SmallMap<StateType, Arc<Worker>>>,
 }
 
 impl Providers {
@@ -180,7 +181,7 @@ pub(in crate::driver) struct Worker {
 /// Records that made the provider panic: version and deletion flag, by key and source.
 #[derive(Default)]
 struct Quarantine {
-    versions: BTreeMap<(String, NodeId), (u64, bool)>,
+    versions: SmallMap<(String, NodeId), (u64, bool)>,
     order: VecDeque<(String, NodeId)>,
 }
 

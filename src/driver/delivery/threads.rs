@@ -2,7 +2,6 @@
 //! `start`, and a fork keeps only the calling thread.
 
 use std::{
-    collections::BTreeMap,
     io,
     sync::{
         Arc, Mutex,
@@ -17,7 +16,7 @@ use tokio::time::Instant;
 use crate::{
     Error,
     driver::Driver,
-    util::{clock, sync::lock},
+    util::{clock, small_map::SmallMap, sync::lock},
 };
 
 /// The pause after a failed spawn, for all queues together.
@@ -41,7 +40,7 @@ impl Default for Threads {
 /// Jobs that wait for the first start, by id, with their thread names.
 #[derive(Default)]
 struct Waiting {
-    jobs: BTreeMap<u64, (&'static str, Job)>,
+    jobs: SmallMap<u64, (&'static str, Job)>,
     last: u64,
 }
 

@@ -3,13 +3,9 @@
 //! A peer's absence is measured in this node's running time: neither downtime nor a step of the wall clock is evidence
 //! that the peer is gone.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::Mutex,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Mutex, time::Duration};
 
+use crate::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
 /// A peer that has been absent for this long is overdue.
@@ -23,7 +19,7 @@ pub(in crate::driver) struct KnownPeers(Mutex<Absences>);
 
 #[derive(Debug, Default)]
 struct Absences {
-    by_peer: BTreeMap<SocketAddr, Duration>,
+    by_peer: SmallMap<SocketAddr, Duration>,
     /// The run, and its uptime, up to which the absences are counted.
     counted: (u64, Duration),
 }

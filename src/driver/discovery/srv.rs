@@ -7,7 +7,7 @@ pub mod records;
 mod search;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io::{Error, ErrorKind, Result},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
@@ -29,7 +29,10 @@ use self::{
     query::{DnsTransport, Query},
     search::{AfterFault, SearchList, absent},
 };
-use crate::{config::read_bounded, util::clock};
+use crate::{
+    config::read_bounded,
+    util::{clock, small_map::SmallMap},
+};
 
 /// Time limit of a seed's query.
 const ASK_MAX: Duration = Duration::from_secs(2);
@@ -104,7 +107,7 @@ impl Resolver {
                 (priority, port, resolver.addresses(&host).await)
             });
         }
-        let mut found = BTreeMap::<u16, BTreeSet<_>>::new();
+        let mut found = SmallMap::<u16, BTreeSet<_>>::new();
         let mut fault = None;
         while let Some(looked_up) = hosts.join_next().await {
             match looked_up {
@@ -158,7 +161,7 @@ impl Resolver {
         let count = self.servers.len();
         let mut unasked = (0..count).cycle().skip(self.first.load(Relaxed)).take(count);
         let mut asking = JoinSet::new();
-        let mut faults = BTreeMap::new();
+        let mut faults = SmallMap::new();
         loop {
             let mut until = deadline;
             if let Some(at) = unasked.next() {

@@ -1,7 +1,6 @@
 //! Reports counters and gauges to the metrics recorder, periodically and on demand.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -12,7 +11,7 @@ use crate::{
     ClusterView,
     driver::Driver,
     metrics::{Levels, Queue, Reporter},
-    util::{clock, sync::lock},
+    util::{clock, small_map::SmallMap, sync::lock},
 };
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -33,15 +32,15 @@ pub(in crate::driver) struct Reported {
     report: Reporter,
     peaks: Peaks,
     /// The reports of the attached tables, by name.
-    tables: BTreeMap<&'static str, Arc<dyn Fn() + Send + Sync>>,
+    tables: SmallMap<&'static str, Arc<dyn Fn() + Send + Sync>>,
 }
 
 /// Each queue's peak length in the current and the previous minute.
 #[derive(Default)]
 struct Peaks {
     begun: Option<Instant>,
-    now: BTreeMap<&'static str, usize>,
-    before: BTreeMap<&'static str, usize>,
+    now: SmallMap<&'static str, usize>,
+    before: SmallMap<&'static str, usize>,
 }
 
 impl Peaks {

@@ -18,6 +18,7 @@ use crate::{
         file::{self, Draft, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
+    util::small_map::SmallMap,
 };
 
 pub(super) const DIR: &str = "issued";
@@ -241,7 +242,7 @@ impl IssueLedger {
         let pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
         let leaves = self.leaves.iter().map(|(serial, leaf)| (DIR, serial, pem(leaf)));
         let others = self.others.iter().map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
-        let mut missing = BTreeMap::<_, Vec<_>>::new();
+        let mut missing = SmallMap::<_, Vec<_>>::new();
         for (kind, serial, bytes) in leaves.chain(others) {
             let name = format!("{serial}.pem");
             if !dir.join(kind).join(&name).exists() {

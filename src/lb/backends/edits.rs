@@ -1,12 +1,10 @@
 //! Edits single fields of many entries in one step, and bounds the size of the list.
 
-use std::collections::BTreeMap;
-
 use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE};
 use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, validate};
-use crate::{Error, Options, StateType};
+use crate::{Error, Options, StateType, util::small_map::SmallMap};
 
 /// The most entries that commands and sources list: twice the size at which the agent's cost is measured.
 pub(crate) const BACKENDS_MAX: usize = 20_000;
@@ -57,7 +55,7 @@ impl Backends {
     /// Refuses writes that would make the list grow beyond its limits.
     pub(crate) fn check_room(&self, writes: &[EntryWrite]) -> Result<(), String> {
         let mut added = 0_isize;
-        let mut joined = BTreeMap::<&str, isize>::new();
+        let mut joined = SmallMap::<&str, isize>::new();
         for (listing, step) in writes.iter().flat_map(|write| [(&write.old, -1), (&write.new, 1)]) {
             if listing.entry != Backend::default() || listing.weight().is_some() {
                 added += step;

@@ -3,7 +3,7 @@
 //!
 //! Work on many flows, as after a death, is done one page per call, so that readers get the lock in between.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, hash_map::Entry as Slot};
+use std::collections::{BTreeSet, HashSet, hash_map::Entry as Slot};
 use std::{sync::Arc, time::Duration};
 
 use super::flow::{Claim, Flow, FlowKey};
@@ -14,7 +14,7 @@ use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, rank};
 use crate::lb::pending_puts::PendingPuts;
 use crate::lb::registers::{TableWrite, Unreadable};
 use crate::lb::table::{Changes, TableLogic};
-use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState};
+use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, util::small_map::SmallMap};
 
 /// Delay before the first successor takes over an orphan, so that a node back from a partition sees earlier takeovers.
 const FIRST: Duration = Duration::from_millis(250);
@@ -167,7 +167,7 @@ pub(crate) struct Flows {
     entries: Shards<Entry>,
     scan: Scan,
     /// How many flows each other node claims.
-    claimed: BTreeMap<NodeId, usize>,
+    claimed: SmallMap<NodeId, usize>,
     work: WorkQueue,
     /// Claims withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
     withdrawn: HashSet<FlowKey>,
@@ -177,7 +177,7 @@ pub(crate) struct Flows {
     /// The number of the current full read.
     reading: u32,
     /// When each live node was last heard to have taken an orphaned flow over.
-    successors: BTreeMap<NodeId, Moment>,
+    successors: SmallMap<NodeId, Moment>,
     handovers: Vec<(FlowKey, Handover)>,
     sink: HandoverSink,
     /// The running counts; `stats` adds those that follow from other state.
@@ -192,13 +192,13 @@ impl Flows {
             live: Arc::new(Live::alone(me)),
             entries: Shards::new(0),
             scan: Scan::default(),
-            claimed: BTreeMap::new(),
+            claimed: SmallMap::new(),
             work: WorkQueue::default(),
             withdrawn: HashSet::new(),
             pending_puts: PendingPuts::new(),
             linked: false,
             reading: 0,
-            successors: BTreeMap::new(),
+            successors: SmallMap::new(),
             handovers: Vec::new(),
             sink,
             counts: ConntrackStats::default(),

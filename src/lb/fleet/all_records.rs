@@ -8,7 +8,7 @@ use crate::lb::external::{Unused, UnusedCause};
 use crate::lb::{
     BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables, steering::hold_of_all_drains,
 };
-use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn};
+use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn, util::small_map::SmallMap};
 
 /// A member that has a record, or may have a balancer.
 pub(crate) struct MemberRecord {
@@ -42,18 +42,18 @@ impl MemberRecord {
 }
 
 /// The members' records. This node's is computed afresh.
-pub(crate) struct BalancerRecords(pub(crate) BTreeMap<NodeId, MemberRecord>);
+pub(crate) struct BalancerRecords(pub(crate) SmallMap<NodeId, MemberRecord>);
 
 impl BalancerRecords {
     pub(crate) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
-        let mut records = BTreeMap::new();
+        let mut records = SmallMap::new();
         for record in cluster.states(&BuiltIn::Balancers.state_type()) {
             if let Ok(decoded) = record.value.decode_compact::<BalancerRecord>() {
                 records.insert(record.source_node, decoded);
             }
         }
         records.insert(cluster.node_id(), fleet.record(cluster));
-        let mut all = BTreeMap::new();
+        let mut all = SmallMap::new();
         for (node, info) in cluster.all_nodes() {
             let member = MemberRecord { info, last: records.remove(&node) };
             if member.current().is_some() || has_tables(&member.info.tags) {

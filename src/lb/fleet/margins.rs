@@ -10,7 +10,7 @@ use super::own_record::BalancerRecord;
 use super::peer_queries::{FLOOR, MARGINS, SERVERS};
 use crate::lb::steering::{BackendCounts, StateInPool, Taken, pools_of};
 use crate::lb::{BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
-use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus};
+use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The wait for a live node, besides the round trips. A loaded machine must not cause a refusal.
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
@@ -65,7 +65,7 @@ impl PoolChange {
 pub(crate) struct FloorAnswers {
     taken: BTreeSet<Taken>,
     removed: BTreeSet<Taken>,
-    by_node: BTreeMap<NodeId, Result<Vec<PoolMargin>, Error>>,
+    by_node: SmallMap<NodeId, Result<Vec<PoolMargin>, Error>>,
 }
 
 impl FloorAnswers {
@@ -74,7 +74,7 @@ impl FloorAnswers {
         let taken = change.taken.iter().cloned().collect();
         let removed = change.removed.iter().cloned().collect();
         if self.taken != taken || self.removed != removed {
-            *self = Self { taken, removed, by_node: BTreeMap::new() };
+            *self = Self { taken, removed, by_node: SmallMap::new() };
         }
     }
 }
@@ -121,12 +121,12 @@ impl Fleet {
         cluster: &Cluster,
         change: &PoolChange,
         answers: &mut FloorAnswers,
-    ) -> BTreeMap<NodeId, Vec<PoolMargin>> {
+    ) -> SmallMap<NodeId, Vec<PoolMargin>> {
         answers.keep_for(change);
         let records = BalancerRecords::of(cluster, self);
         let listed = self.listed_pools(change);
         let gained = self.gained(change);
-        let mut by_node = BTreeMap::new();
+        let mut by_node = SmallMap::new();
         for (node, record) in records.current().filter(|(node, _)| **node != cluster.node_id()) {
             if !record.has_balancer {
                 by_node.insert(node.clone(), Vec::new());
@@ -233,9 +233,9 @@ impl Fleet {
     }
 
     /// The number of backends that each pool gains and that work at once. Where somebody checks, a new one must pass first.
-    fn gained<'a>(&self, change: &'a PoolChange) -> BTreeMap<&'a str, usize> {
+    fn gained<'a>(&self, change: &'a PoolChange) -> SmallMap<&'a str, usize> {
         let removed: BTreeSet<_> = change.removed.iter().map(|(name, pool)| (name, pool.as_ref())).collect();
-        let mut gained = BTreeMap::new();
+        let mut gained = SmallMap::new();
         for (name, pool) in &change.added {
             let view = self.look(name);
             let is_moved = removed.contains(&(name, Some(pool)));
@@ -305,7 +305,7 @@ fn answered<A>(
     (answers, silent)
 }
 
-fn with_gains(mut margin: PoolMargin, gained: &BTreeMap<&str, usize>) -> PoolMargin {
+fn with_gains(mut margin: PoolMargin, gained: &SmallMap<&str, usize>) -> PoolMargin {
     if let Some(gained) = gained.get(margin.pool.as_str()) {
         margin.remaining = margin.remaining.saturating_add(*gained);
         margin.crosses_floor &= margin.remaining < margin.floor;

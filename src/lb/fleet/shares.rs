@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use super::Fleet;
 use crate::lb::{BalancerView, PoolServer, external::UnusedCause};
-use crate::{NodeId, util::shown};
+use crate::{
+    NodeId,
+    util::{shown, small_map::SmallMap},
+};
 
 impl Fleet {
     /// Says what the weight of the entry `key` comes to: one line for each pool and share, with its balancers.
@@ -13,7 +16,7 @@ impl Fleet {
         nodes: &BTreeMap<NodeId, BTreeMap<String, BalancerView>>,
         key: &str,
     ) -> Vec<String> {
-        let mut places = BTreeMap::<_, Vec<_>>::new();
+        let mut places = SmallMap::<_, Vec<_>>::new();
         for (node, balancers) in nodes {
             for (balancer, view) in balancers {
                 for share in self.shares_at(view, key) {

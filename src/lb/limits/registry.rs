@@ -1,6 +1,6 @@
 //! Keeps this node's seat in the store, and reads the other nodes' seats against the membership.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,7 @@ use crate::lb::live_nodes::{Moment, has_tables};
 use crate::lb::registers::decode;
 use crate::{
     Error, NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn, types::error::OneLine,
+    util::small_map::SmallMap,
 };
 
 const KEY: &str = "seat";
@@ -47,7 +48,7 @@ impl Record {
 #[derive(Default)]
 pub(super) struct SeatRegistry {
     roster: Roster,
-    nodes: BTreeMap<NodeNumber, NodeId>,
+    nodes: SmallMap<NodeNumber, NodeId>,
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
     own: Option<(u64, Option<Record>)>,
     candidates: Candidates,

@@ -1,9 +1,11 @@
 //! The clients of one backend. Its slots own them, so they go with the last request after a drain or a removal.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::{any::Any, collections::BTreeMap, sync::Arc};
+use std::{any::Any, sync::Arc};
 
 use arc_swap::ArcSwap;
+
+use crate::util::small_map::SmallMap;
 
 /// The requests that avoid kept connections after a reset. A time in place of this count could use up the host's ports.
 const WARY_REQUESTS: u32 = 200;
@@ -11,7 +13,7 @@ const WARY_REQUESTS: u32 = 200;
 #[derive(Default)]
 pub(super) struct KeptClients {
     /// One client for each `PoolClient`.
-    by_id: ArcSwap<BTreeMap<u64, Arc<dyn Any + Send + Sync>>>,
+    by_id: ArcSwap<SmallMap<u64, Arc<dyn Any + Send + Sync>>>,
     wary_requests: AtomicU32,
 }
 
@@ -44,7 +46,7 @@ impl KeptClients {
 
     fn set(&self, id: u64, client: Option<&Arc<dyn Any + Send + Sync>>) {
         self.by_id.rcu(|clients| {
-            let mut clients = BTreeMap::clone(clients);
+            let mut clients = SmallMap::clone(clients);
             clients.remove(&id);
             clients.extend(client.map(|client| (id, Arc::clone(client))));
             clients

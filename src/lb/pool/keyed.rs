@@ -7,11 +7,11 @@
 //! Unlike ketama, this needs no more points for a greater weight. A ring is sorted when a key first needs it, which spreads
 //! the cost of a change over many requests.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use super::slot::Slot;
 use crate::types::members::mix;
+use crate::util::small_map::SmallMap;
 
 /// More rings spread the keys more evenly. Each costs four bytes for each backend.
 const RINGS: u32 = 512;
@@ -39,7 +39,7 @@ struct Nearest<'a> {
 
 impl KeyRings {
     pub(super) fn new<'a>(slots: impl Iterator<Item = &'a Arc<Slot>>) -> Self {
-        let mut classes = BTreeMap::<_, Vec<_>>::new();
+        let mut classes = SmallMap::<_, Vec<_>>::new();
         for slot in slots {
             classes.entry(slot.weight.ilog2()).or_default().push(Arc::clone(slot));
         }

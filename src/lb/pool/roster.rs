@@ -13,6 +13,7 @@ use super::no_backend::{Headcount, NoBackend};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
 use crate::lb::{Backend, drain::Locals, error_streak::Streak, steering::pools_of};
+use crate::util::small_map::SmallMap;
 use crate::util::sync::{lock, read, write};
 
 /// Rosters without backends and handles are dropped beyond this number. A program may name its pools after its clients' input.
@@ -41,7 +42,7 @@ pub(super) enum PickScope {
 
 #[derive(Default)]
 pub(in crate::lb) struct Rosters {
-    by_pool: RwLock<BTreeMap<Arc<str>, Arc<PoolRoster>>>,
+    by_pool: RwLock<SmallMap<Arc<str>, Arc<PoolRoster>>>,
     /// The pools in whose rosters each backend stands.
     pools_by_backend: Mutex<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
     new_host: Arc<Notify>,

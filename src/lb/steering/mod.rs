@@ -134,8 +134,8 @@ impl Steering {
             }
             Fact::Drain(drain) => member.drain = drain,
             Fact::Health(health) => member.health = health,
-            Fact::PoolCheck(pool, Some(results)) => member.pool_checks.insert(pool, results),
-            Fact::PoolCheck(pool, None) => member.pool_checks.remove(&pool),
+            Fact::PoolCheck(pool, Some(results)) => _ = member.pool_checks.insert(pool, results),
+            Fact::PoolCheck(pool, None) => _ = member.pool_checks.remove(&pool),
             Fact::Circuit(circuit) => member.circuit = circuit,
             Fact::Resolved(outside) => member.resolved_outside = outside,
             Fact::Unused(pools) => member.unused = pools,
@@ -195,7 +195,7 @@ impl Steering {
             match state {
                 Some(state) => configured.insert(key, state),
                 None => configured.remove(&key),
-            }
+            };
             affected.insert(name);
         }
         self.configured.insert(balancer.into(), new);

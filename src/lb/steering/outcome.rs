@@ -14,6 +14,7 @@ use super::{
     pool::PoolCounts,
 };
 use crate::lb::{Backend, HealthStatus};
+use crate::util::small_map::SmallMap;
 
 /// The cause for which a node does not follow the fleet on a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -243,7 +244,7 @@ impl Steering {
                 }
             }
         }
-        let mut lost = BTreeMap::<&String, BackendCounts>::new();
+        let mut lost = SmallMap::<&String, BackendCounts>::new();
         for ((pool, _), state) in pool_entries {
             lost.entry(pool).or_default().count(state, 1);
         }

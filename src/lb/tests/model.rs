@@ -13,6 +13,7 @@ use crate::{
         live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
         table::{Changes, TableLogic},
     },
+    util::small_map::SmallMap,
 };
 
 /// A register's name; includes the node only for per-node types.
@@ -55,7 +56,7 @@ pub(super) struct ModelNode<H> {
     clock: u64,
     stored: BTreeMap<Name, ModelWrite>,
     /// How it sees every node that it has heard of.
-    peers: BTreeMap<NodeId, LiveNode>,
+    peers: SmallMap<NodeId, LiveNode>,
     pub(super) logic: H,
     /// The records that the node has written.
     sent: Vec<ModelWrite>,
@@ -149,7 +150,7 @@ impl<H: TableLogic> ModelCluster<H> {
             epoch: 1,
             clock: 0,
             stored: BTreeMap::new(),
-            peers: BTreeMap::new(),
+            peers: SmallMap::new(),
             logic: make(id(number)),
             sent: Vec::new(),
         };

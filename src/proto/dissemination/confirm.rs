@@ -11,7 +11,7 @@ use super::forwarded_polls::neighbour_to_ask;
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Store, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
-use crate::{Holders, NodeId, NodeStatus, StateType};
+use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
 /// Gives the relays time to deliver before the first poll.
 const FIRST_ASK: Duration = Duration::from_millis(4);
@@ -24,7 +24,7 @@ const CONFIRMS_MAX: usize = 1_024;
 
 /// The running confirmations, by ticket. Invariant: each has a `Timer::Confirm`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Confirms(BTreeMap<u64, Confirm>);
+pub(crate) struct Confirms(SmallMap<u64, Confirm>);
 
 #[derive(Clone, Debug)]
 struct Confirm {
@@ -36,7 +36,7 @@ struct Confirm {
     /// The members of `reached` whose answer a helper passed on, with that helper.
     second_hand: BTreeMap<NodeId, NodeId>,
     /// Members that reported the record missing, with the number of the poll.
-    lacking: BTreeMap<NodeId, u32>,
+    lacking: SmallMap<NodeId, u32>,
     asked: u32,
     ends: Time,
     wait: Duration,
@@ -100,7 +100,7 @@ impl Protocol {
             reached: BTreeSet::from([self.me.clone()]),
             forwarded: BTreeSet::new(),
             second_hand: BTreeMap::new(),
-            lacking: BTreeMap::new(),
+            lacking: SmallMap::new(),
             asked: 0,
             ends: now.time + limit,
             wait: FIRST_ASK,

@@ -2,10 +2,11 @@
 //!
 //! The member gets an ordinary `AskHeld` under a ticket of this node, so it may be of any version.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use crate::NodeId;
 use crate::proto::{Context, Io, Protocol, Time};
+use crate::util::small_map::SmallMap;
 use crate::wire::{AskHeld, AskHeldOf, HeldBy, kind};
 
 /// The first ticket of a forwarded poll. The host numbers this node's own confirmations from zero.
@@ -19,7 +20,7 @@ const POLL_AGE_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForwardedPolls {
     count: u64,
-    open: BTreeMap<u64, ForwardedPoll>,
+    open: SmallMap<u64, ForwardedPoll>,
 }
 
 #[derive(Clone, Debug)]

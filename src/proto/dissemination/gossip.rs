@@ -7,6 +7,7 @@ use std::{ops::Range, time::Duration};
 use crate::NodeId;
 use crate::proto::records::path::RecordPath;
 use crate::proto::{Context, EntryKey, Now, Protocol, Ranges, Store, Time};
+use crate::util::small_map::SmallMap;
 use crate::wire::{DotList, Dots, Packet, kind, limits};
 
 /// Gives the relays time to deliver before a change is gossiped.
@@ -32,7 +33,7 @@ pub(crate) struct Gossip {
     /// Version vector entries that changed since they were last gossiped.
     news: BTreeMap<EntryKey, ChangedEntry>,
     /// The dots that far peers have announced and this node lacked, with the time to pull them.
-    far_pulls: BTreeMap<NodeId, (Time, DotList)>,
+    far_pulls: SmallMap<NodeId, (Time, DotList)>,
 }
 
 #[derive(Clone, Copy, Debug)]

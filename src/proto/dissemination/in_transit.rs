@@ -4,12 +4,12 @@
 //! difference over it again. So the sender announces the range that the backlog is for. Until that notice expires, nodes
 //! start no routine repair across the range's border.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::Spreader;
 use crate::proto::{Context, Time, store::SendLane};
 use crate::wire::{Packet, Span, kind, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The interval between notices for one range.
 const EVERY: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const REST: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct InTransit {
     /// The time of each range's latest notice.
-    spans: BTreeMap<Span, Time>,
+    spans: SmallMap<Span, Time>,
     /// The first and the latest notice of a series without a rest.
     series: Option<(Time, Time)>,
 }

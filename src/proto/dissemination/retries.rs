@@ -1,6 +1,6 @@
 //! Takes the acks of hand-offs, and passes a range that is not acknowledged in time to another relay.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::{
     Batch, Handoff, SPANS_RETRIED, Spreader,
@@ -12,7 +12,7 @@ use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::mem
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer, output::CoreDecision};
 use crate::util::backoff;
 use crate::wire::{Span, Took};
-use crate::{NodeId, NodeStatus};
+use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// Attempts per range before it is left to gossip; this bounds the copies to an unreachable range.
 const TRIES_MAX: usize = 5;
@@ -33,12 +33,12 @@ pub(super) struct Retries {
     /// In thousandths of a retry.
     budget: u32,
     /// The send times of timed-out hand-offs, and whether each went on a stream.
-    late: BTreeMap<(u64, NodeId), (Time, bool)>,
+    late: SmallMap<(u64, NodeId), (Time, bool)>,
 }
 
 impl Default for Retries {
     fn default() -> Self {
-        Self { budget: REPEATS_SAVED * 1_000, late: BTreeMap::new() }
+        Self { budget: REPEATS_SAVED * 1_000, late: SmallMap::new() }
     }
 }
 

@@ -1,17 +1,18 @@
 //! Tracks the hand-offs in each relay's message stream. A stream keeps its order, so an ack shows how far it has come.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::Handoff;
 use crate::NodeId;
 use crate::proto::{Members, Time};
+use crate::util::small_map::SmallMap;
 use crate::wire::Span;
 
 /// From this many bytes on, a batch or a backlog is *long*: it takes half a second at 256 kbit/s.
 pub(super) const LONG: usize = 16 * 1024;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct RelayStreams(BTreeMap<NodeId, RelayStream>);
+pub(super) struct RelayStreams(SmallMap<NodeId, RelayStream>);
 
 /// Positions in one stream, in bytes of payload.
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,9 +1,10 @@
 //! Names the nodes whose wall clocks differ from this node's, by their exchanges and the timestamps of their records.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use crate::NodeId;
 use crate::proto::{Context, Output, Time};
+use crate::util::small_map::SmallMap;
 
 /// A smaller difference may be the time that a frame has spent on a slow link, or in a paused process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
@@ -14,7 +15,7 @@ const NAMED_MAX: usize = 16;
 
 /// When each node was last named.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct WrongClocks(BTreeMap<NodeId, Time>);
+pub(in crate::proto) struct WrongClocks(SmallMap<NodeId, Time>);
 
 impl WrongClocks {
     /// Warns if a node's clock has just shown a time that is far from this node's.

@@ -1,13 +1,13 @@
 //! Decides when the initial sync is complete: after full exchanges with synced peers, or on evidence that none exist.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::regular_interval;
 use crate::proto::membership::links::{rejoin::REDIALLED_FOR, seeds::Seeds};
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
-use crate::{EventData, EventKind, NodeId, NodeStatus};
+use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// Full exchanges with synced peers needed, if there are that many.
 const PEERS: usize = 2;
@@ -36,12 +36,12 @@ pub(crate) struct Bootstrap {
     /// When the host started looking for peers.
     begun: Option<Time>,
     /// Peers that completed an exchange, and whether each was synced.
-    exchanged: BTreeMap<NodeId, bool>,
+    exchanged: SmallMap<NodeId, bool>,
     /// When enough synced peers had completed an exchange.
     covered_at: Option<Time>,
     /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A node that called itself
     /// synced without them would take backends out of its balancer.
-    refused: BTreeMap<NodeId, Time>,
+    refused: SmallMap<NodeId, Time>,
 }
 
 impl Bootstrap {

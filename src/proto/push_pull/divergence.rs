@@ -10,7 +10,7 @@ use crate::proto::records::path::RecordPath;
 use crate::proto::store::Holdings;
 use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, time::millis};
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The minimum interval between full comparisons, which are linear in the store and not needed among honest nodes.
 const PAUSE: Duration = Duration::from_secs(30);
@@ -36,8 +36,8 @@ pub(in crate::proto) struct Divergence {
     noticed: BTreeSet<Noticed>,
     compared: BTreeMap<Noticed, Time>,
     /// When a follow-up exchange with each peer last started.
-    asked: BTreeMap<NodeId, Time>,
-    sightings: BTreeMap<Sighting, Time>,
+    asked: SmallMap<NodeId, Time>,
+    sightings: SmallMap<Sighting, Time>,
 }
 
 /// The state of a full comparison in one exchange.

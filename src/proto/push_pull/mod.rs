@@ -35,6 +35,7 @@ use crate::proto::membership::table::settling::is_settling;
 use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerMemory};
 use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
 use crate::util::backoff;
+use crate::util::small_map::SmallMap;
 use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 
 /// The target size of a frame of records or claims. It bounds how long one frame blocks the core.
@@ -55,7 +56,7 @@ const REFUSED_MAX: usize = 1 << 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct PushPull {
     /// Invariant: each exchange has a `Timer::Stalled`.
-    exchanges: BTreeMap<StreamId, Exchange>,
+    exchanges: SmallMap<StreamId, Exchange>,
     last_stream: u64,
     pub(super) divergence: Divergence,
 }
@@ -131,7 +132,7 @@ impl PushPull {
         io.timers.clear(&Timer::Stalled(stream));
         let exchange = self.exchanges.remove(&stream);
         if self.exchanges.is_empty() {
-            self.exchanges = BTreeMap::new(); // an emptied map keeps its root, which has room for eleven
+            self.exchanges = SmallMap::new(); // an emptied map keeps room for a few entries, which are large
         }
         exchange
     }

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::proto::store::lamport;
 use crate::proto::{Context, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms};
 use crate::wire::{Collected, Packet, kind};
-use crate::{StateType, SyncableState, Value};
+use crate::{StateType, SyncableState, Value, util::small_map::SmallMap};
 
 /// Types are hashed into this many buckets, which bounds what is remembered of types that are gone.
 const BUCKETS: u16 = 4_096;
@@ -29,7 +29,7 @@ pub(crate) struct OldWrites {
     /// The latest deferred write of each key.
     deferred: BTreeMap<(StateType, String), SyncableState>,
     /// By bucket of types, the oldest epoch of which some node has collected a tombstone.
-    collected: BTreeMap<u16, u64>,
+    collected: SmallMap<u16, u64>,
 }
 
 /// Local writes.

@@ -4,14 +4,14 @@
 //! that still has old ones pulls those records: from the writer if they are connected, else from any connected peer.
 //! That also renews the records of the writer's earlier epochs.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::{path::RecordPath, signing::RecordKey, slow_key::SigningQueue};
 use crate::proto::{Context, Protocol, Store, Time, Timer, store::SourceCursor};
 use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The pause between two pages of the store, in which other work runs.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
@@ -29,7 +29,7 @@ pub(crate) struct Renewal {
     /// Types of local records still to re-sign, each with the start of its next page.
     unsent: VecDeque<(StateType, u32)>,
     /// The members of which this node stores records with old signatures.
-    awaited: BTreeMap<NodeId, Awaited>,
+    awaited: SmallMap<NodeId, Awaited>,
 }
 
 #[derive(Clone, Debug)]

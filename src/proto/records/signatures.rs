@@ -16,7 +16,7 @@ use crate::proto::{
     output::CoreDecision, store::Alike,
 };
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
-use crate::{EventData, EventKind, NodeId, StateType};
+use crate::{EventData, EventKind, NodeId, StateType, util::small_map::SmallMap};
 
 /// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the subscribers.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
@@ -125,7 +125,7 @@ pub(crate) struct Signatures {
     pub(super) backoff: KeyBackoff,
     pub(super) queue: SigningQueue,
     /// When each member was last reported as a forger.
-    reported: BTreeMap<NodeId, Time>,
+    reported: SmallMap<NodeId, Time>,
 }
 
 impl Signatures {

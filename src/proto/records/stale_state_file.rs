@@ -6,12 +6,12 @@
 //!
 //! A peer that is new itself cannot tell. It gets no record until this node is synced, or it would pass them on.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::retirement::Retirement;
 use crate::proto::{AHEAD_MAX_MS, Io, Now, Protocol, Ranges, Store, SyncState, Vector};
 use crate::wire::{Retired, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct OldFile {
@@ -27,7 +27,7 @@ pub(in crate::proto) struct OldFile {
 /// A peer's [`Retired`], checked.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct PeerMemory {
-    types: BTreeMap<StateType, Ranges>,
+    types: SmallMap<StateType, Ranges>,
     is_unchecked: bool,
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::NodeId;
 use crate::proto::{Context, CoreCrypto, Members, Store, Time, store::signer_of};
+use crate::util::small_map::SmallMap;
 use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
@@ -26,7 +27,7 @@ pub(in crate::proto) struct WriterChains {
     /// Each chain, and whether it was verified against the current roots.
     chains: BTreeMap<ChainKey, (Bytes, bool)>,
     /// When each missing chain was last requested.
-    requested: BTreeMap<ChainKey, Time>,
+    requested: SmallMap<ChainKey, Time>,
 }
 
 /// The cache.

@@ -54,7 +54,7 @@ pub(crate) use self::{
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, RoleRules};
 use crate::wire::{Dots, Signed, TypeName, limits};
-use crate::{NodeId, StateChange, StateType, SyncableState, Value};
+use crate::{NodeId, StateChange, StateType, SyncableState, Value, util::small_map::SmallMap};
 
 /// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are added.
 const ENTRIES_MAX: usize = 65_536;
@@ -144,16 +144,16 @@ pub(crate) struct Store {
     /// The greatest version ever stored of this node's own records.
     highest_own: u64,
     /// By type, the wall times at which an entry was in use that has been retired.
-    retired: BTreeMap<StateType, Ranges>,
+    retired: SmallMap<StateType, Ranges>,
     calendar: retirement_clock::Calendar,
     tables: BTreeMap<StateType, RecordTable>,
     /// The last sequence number of this epoch, by type.
-    seqs: BTreeMap<StateType, u64>,
+    seqs: SmallMap<StateType, u64>,
     outbox: Outbox,
     listeners: RecordListeners,
     roles: RoleRules,
     /// By guarded type, the version up to which tombstones are collected.
-    collected: BTreeMap<StateType, u64>,
+    collected: SmallMap<StateType, u64>,
 }
 
 impl Store {
@@ -163,14 +163,14 @@ impl Store {
             clock: Lamport::default(),
             highest: 0,
             highest_own: 0,
-            retired: BTreeMap::new(),
+            retired: SmallMap::new(),
             calendar: retirement_clock::Calendar::default(),
             tables: BTreeMap::new(),
-            seqs: BTreeMap::new(),
+            seqs: SmallMap::new(),
             outbox: Outbox::default(),
             listeners: RecordListeners::default(),
             roles: RoleRules::default(),
-            collected: BTreeMap::new(),
+            collected: SmallMap::new(),
         }
     }
 

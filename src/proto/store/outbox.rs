@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::StateType;
 use crate::proto::store::ranges::Ranges;
 use crate::types::built_in::{BuiltIn, Priority};
+use crate::util::small_map::SmallMap;
 
 /// A send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +53,7 @@ pub(super) struct Outbox {
     /// By lane, then in the order in which they were first dirtied.
     order: BTreeMap<(SendLane, u64), Dirty>,
     /// Invariant: maps exactly the slots in `order` to their keys there.
-    places: BTreeMap<StateType, BTreeMap<u32, (SendLane, u64)>>,
+    places: SmallMap<StateType, BTreeMap<u32, (SendLane, u64)>>,
     last_order: u64,
     bytes: usize,
     /// The values of writes with no time to live, by their keys in `order`. They expire before they are sent.

@@ -3,18 +3,16 @@
 //! An entry is in use from its epoch until it is spent. A file from such a time may hold records of the entry, and no
 //! vector proves any more that they were deleted. The times of all entries merge into a few ranges per type.
 
-use std::collections::BTreeMap;
-
 use super::{Store, ranges::Ranges};
 use crate::proto::Now;
 use crate::wire::limits;
-use crate::{NodeId, StateType, SyncableState};
+use crate::{NodeId, StateType, SyncableState, util::small_map::SmallMap};
 
 /// The most ranges per type. Beyond that the oldest gap is closed.
 const SPANS_MAX: usize = 16;
 
 /// Adds times to a type, within the limits.
-pub(super) fn add_times(retired: &mut BTreeMap<StateType, Ranges>, of: &StateType, times: &Ranges) {
+pub(super) fn add_times(retired: &mut SmallMap<StateType, Ranges>, of: &StateType, times: &Ranges) {
     if times.is_empty() {
         return;
     }
@@ -32,7 +30,7 @@ pub(super) fn add_times(retired: &mut BTreeMap<StateType, Ranges>, of: &StateTyp
 }
 
 impl Store {
-    pub(crate) fn retired(&self) -> &BTreeMap<StateType, Ranges> {
+    pub(crate) fn retired(&self) -> &SmallMap<StateType, Ranges> {
         &self.retired
     }
 
@@ -68,7 +66,7 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded_and_keeps_its_latest_gaps() {
-        let (mut retired, of) = (BTreeMap::new(), StateType::from("routes"));
+        let (mut retired, of) = (SmallMap::new(), StateType::from("routes"));
         for day in 1..=100 {
             let times = Ranges::from_wire(&[(day * 10, day * 10 + 5)]).unwrap();
             add_times(&mut retired, &of, &times);

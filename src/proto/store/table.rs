@@ -25,6 +25,7 @@ use super::slots::{Fate, RecordHead, Slots, Stored};
 use super::{Taken, dots::DotIndex, index::Index};
 use crate::NodeId;
 use crate::proto::{Time, store::ranges::Ranges};
+use crate::util::small_map::SmallMap;
 
 /// The keys of a batch that decide whether its stored records are prefetched.
 const SAMPLED: usize = 2;
@@ -52,7 +53,7 @@ pub(super) struct SourceEpoch {
     /// Invariant: the sum of the hashes of the records with `Fate::Stays`.
     stays: u64,
     /// The number of stored records per signing chain.
-    signers: BTreeMap<u64, u32>,
+    signers: SmallMap<u64, u32>,
 }
 
 #[derive(Clone, Debug)]

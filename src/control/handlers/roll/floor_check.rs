@@ -18,7 +18,10 @@ use crate::{
         FloorRules, MinReady, PoolMargin,
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
-    util::shown::{bare, listed},
+    util::{
+        shown::{bare, listed},
+        small_map::SmallMap,
+    },
 };
 
 const HALF: MinReady = MinReady::percent(50);
@@ -41,7 +44,7 @@ pub(super) async fn outlook(
     turns: &[FoundTurn],
     terms: &RollTerms,
 ) -> Result<RoomOutlook, Refusal> {
-    let mut kinds = BTreeMap::new();
+    let mut kinds = SmallMap::new();
     for found in turns.iter().filter(|found| found.needs_room()) {
         kinds.entry((taken_by_pool(found), found.usage.backups.is_empty())).or_insert(found);
     }

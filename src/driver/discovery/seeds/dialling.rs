@@ -1,12 +1,7 @@
 //! Dials the addresses of one seed that lead to no member. Any of them may be in another partition, so a success at one
 //! address does not spare the others.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc, task::JoinSet};
 
@@ -16,7 +11,7 @@ use crate::{
     driver::{discovery::routes::is_local, running::Running},
     net::reachability,
     proto::Protocol,
-    util::{clock, debug_log},
+    util::{clock, debug_log, small_map::SmallMap},
     wire::limits,
 };
 
@@ -36,11 +31,11 @@ pub(super) struct SeedDialler {
     /// Receives the first success as soon as there is one, or else the outcome of the first attempt.
     first: Option<mpsc::Sender<SeedOutcome>>,
     /// The node that answered at each address, with its epoch. Behind NAT it advertises another address.
-    met: BTreeMap<SocketAddr, (NodeId, u64)>,
+    met: SmallMap<SocketAddr, (NodeId, u64)>,
     /// The addresses that have led back to this node in the present attempt.
     own: BTreeSet<SocketAddr>,
     /// The number of each address's latest dial.
-    tried: BTreeMap<SocketAddr, u64>,
+    tried: SmallMap<SocketAddr, u64>,
     last_dial: u64,
     pub(super) log: SeedLog,
 }
@@ -56,9 +51,9 @@ impl SeedDialler {
             number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
             first: Some(first),
-            met: BTreeMap::new(),
+            met: SmallMap::new(),
             own: BTreeSet::new(),
-            tried: BTreeMap::new(),
+            tried: SmallMap::new(),
             last_dial: 0,
             log: SeedLog::new(node, origin.shown()),
         }

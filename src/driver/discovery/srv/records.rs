@@ -18,6 +18,7 @@ use super::{
     target,
 };
 use crate::util::clock;
+use crate::util::small_map::SmallMap;
 
 /// The hosts of a service that are looked up at once.
 const AT_ONCE: usize = 16;
@@ -125,7 +126,7 @@ async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<Dn
     targets.retain(|target| !target.host.is_empty() && target.port > 0);
     let priority = targets.iter().map(|target| target.priority).min();
     let priority = priority.ok_or_else(|| Error::other(format!("{name:?} has no service records")))?;
-    let mut hosts = BTreeMap::<String, BTreeSet<(u16, u16)>>::new();
+    let mut hosts = SmallMap::<String, BTreeSet<(u16, u16)>>::new();
     for target in targets.into_iter().filter(|target| target.priority == priority) {
         hosts.entry(target.host).or_default().insert((target.port, target.weight));
     }

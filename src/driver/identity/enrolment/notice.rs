@@ -3,7 +3,6 @@
 //! The record exists only while there is something to tell.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex, Weak},
     time::{Duration, SystemTime},
 };
@@ -18,7 +17,7 @@ use crate::{
     identity::{Trust, spiffe::zone_fault, validity::issuer_cure},
     proto::time::wall_ms,
     types::built_in::BuiltIn,
-    util::{clock, sync::lock},
+    util::{clock, small_map::SmallMap, sync::lock},
 };
 
 const KEY: &str = "notice";
@@ -55,7 +54,7 @@ impl IssuerNotice {
 
 /// The hosts that have enrolled here, until they are members.
 #[derive(Default)]
-pub(super) struct AwaitedHosts(Mutex<BTreeMap<NodeId, AwaitedHost>>);
+pub(super) struct AwaitedHosts(Mutex<SmallMap<NodeId, AwaitedHost>>);
 
 #[derive(Clone)]
 struct AwaitedHost {

@@ -3,11 +3,10 @@
 //! Whatever the callers ask for, two sums over the fleet hold: the portions in use are at most the home shares, and the
 //! tokens in buckets and in messages are at most the size of those portions.
 
-use std::collections::BTreeMap;
-
 use super::message::{LoanGrant, NodeNumber, Portion};
 use super::terms::BucketTerms;
 use crate::lb::live_nodes::Moment;
+use crate::util::small_map::SmallMap;
 
 #[derive(Clone, Copy, Debug)]
 struct Loan {
@@ -35,8 +34,8 @@ pub(super) struct Account {
     inflow: f64,
     now: Moment,
     next_expiry: Moment,
-    lent: BTreeMap<NodeNumber, Loan>,
-    borrowed: BTreeMap<NodeNumber, Loan>,
+    lent: SmallMap<NodeNumber, Loan>,
+    borrowed: SmallMap<NodeNumber, Loan>,
 }
 
 impl Account {
@@ -49,8 +48,8 @@ impl Account {
             inflow: 0.0,
             now,
             next_expiry: Moment::MAX,
-            lent: BTreeMap::new(),
-            borrowed: BTreeMap::new(),
+            lent: SmallMap::new(),
+            borrowed: SmallMap::new(),
         }
     }
 
@@ -241,10 +240,10 @@ impl Account {
     }
 }
 
-fn first_expiry(loans: &BTreeMap<NodeNumber, Loan>) -> Moment {
+fn first_expiry(loans: &SmallMap<NodeNumber, Loan>) -> Moment {
     loans.values().map(|loan| loan.until).min().unwrap_or(Moment::MAX)
 }
 
-fn total(loans: &BTreeMap<NodeNumber, Loan>) -> Portion {
+fn total(loans: &SmallMap<NodeNumber, Loan>) -> Portion {
     loans.values().fold(Portion::NONE, |sum, loan| sum + loan.portion)
 }

@@ -1,12 +1,13 @@
 //! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests that come up meanwhile
 //! form the next, so batches grow with the load.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::{sync::Arc, time::Duration};
 
 use super::message::{LoanGrant, LoanGrants, LoanRequests, NodeNumber, REQUESTS_MAX};
 use super::{buckets::Buckets, seats::Division};
 use crate::lb::live_nodes::Moment;
+use crate::util::small_map::SmallMap;
 
 /// The time after which the caller reports a message as unanswered.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
@@ -24,13 +25,13 @@ struct PeerQueue {
 pub(crate) struct Broker {
     buckets: Arc<Buckets>,
     division: Arc<Division>,
-    peers: BTreeMap<NodeNumber, PeerQueue>,
+    peers: SmallMap<NodeNumber, PeerQueue>,
     sequence: u64,
 }
 
 impl Broker {
     pub(crate) fn new(buckets: Arc<Buckets>) -> Self {
-        Self { buckets, division: Arc::default(), peers: BTreeMap::new(), sequence: 0 }
+        Self { buckets, division: Arc::default(), peers: SmallMap::new(), sequence: 0 }
     }
 
     pub(crate) fn set_division(&mut self, division: &Division, now: Moment) {
@@ -61,7 +62,7 @@ impl Broker {
             }
         }
         let mut messages = Vec::new();
-        for (&to, peer) in &mut self.peers {
+        for (&to, peer) in self.peers.iter_mut() {
             if peer.sent.is_some() || peer.queued.is_empty() {
                 continue;
             }

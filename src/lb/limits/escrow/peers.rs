@@ -1,11 +1,12 @@
 //! A hot key's knowledge of the peers: their positions, and the loan requests that they have not answered.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::message::{Draw, NodeNumber, Portion, Position, Urgency};
 use super::terms::{BucketTerms, TERM_MIN};
 use super::{account::RequestStub, seats::Division};
 use crate::lb::live_nodes::Moment;
+use crate::util::small_map::SmallMap;
 
 /// The shortest pause between rounds, unless a request depends on the next.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(4);
@@ -49,7 +50,7 @@ pub(super) struct Elsewhere {
 #[derive(Debug, Default)]
 pub(super) struct KeyPeers {
     known: Vec<Known>,
-    requests: BTreeMap<NodeNumber, OpenRequest>,
+    requests: SmallMap<NodeNumber, OpenRequest>,
     sums: Elsewhere,
     round_began: Option<Moment>,
     round_ended: Moment,
@@ -127,7 +128,7 @@ impl KeyPeers {
         }
         let request = self.requests.remove(&node);
         if self.requests.is_empty() {
-            self.requests = BTreeMap::new(); // an emptied map keeps a node of 800 bytes
+            self.requests = SmallMap::new(); // an emptied map keeps room for a few entries
         }
         request
     }

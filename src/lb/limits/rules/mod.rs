@@ -22,7 +22,8 @@ use crate::lb::{Change, ChangeStream};
 use crate::util::shown;
 use crate::util::sync::{read, write};
 use crate::{
-    Cluster, Error, StateType, Subscription, SyncableState, Value, lb::record_check, types::built_in::BuiltIn,
+    Cluster, Error, StateType, Subscription, SyncableState, Value, lb::record_check,
+    types::built_in::BuiltIn, util::small_map::SmallMap,
 };
 
 /// The type of the rules' records.
@@ -170,7 +171,7 @@ struct IndexedRule {
 #[derive(Default)]
 struct Index {
     prefixes: BTreeMap<Arc<str>, Vec<u8>>,
-    by_prefix: BTreeMap<usize, BTreeMap<Vec<u8>, ByName>>,
+    by_prefix: SmallMap<usize, BTreeMap<Vec<u8>, ByName>>,
 }
 
 type ByName = BTreeMap<Arc<str>, IndexedRule>;

@@ -4,14 +4,14 @@
 //! direct nor indirect pings while a helper does answer, and no process has opened the port again. Each node checks for
 //! itself. A check that ends in any other way leaves the member to `suspicion`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::{lost_zones::LostZones, probe::Prober, suspicion};
 use crate::proto::membership::Swim;
 use crate::proto::membership::table::{members::PortTrust, rate_limit::RateLimit};
 use crate::proto::{Context, Io, Member, Members, Now, Output, Protocol, Time, Timer};
 use crate::wire::{Packet, Solicit, kind};
-use crate::{NodeId, NodeStatus};
+use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The time that a restarting process has to open the port again. No kill is detected sooner.
 const REOPEN: Duration = Duration::from_millis(150);
@@ -45,7 +45,7 @@ pub(in crate::proto) enum PortCue {
 /// The running checks. Invariant: each has a `Timer::PortCheck`.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct PortChecks {
-    running: BTreeMap<NodeId, PortCheck>,
+    running: SmallMap<NodeId, PortCheck>,
     budgets: [RateLimit; 3],
     last_probe: u64,
 }
@@ -75,7 +75,7 @@ enum Stage {
 impl PortChecks {
     pub(in crate::proto) fn new() -> Self {
         let budgets = std::array::from_fn(|_| RateLimit::new(CHECK_RATE, CHECK_BURST));
-        Self { running: BTreeMap::new(), budgets, last_probe: 0 }
+        Self { running: SmallMap::new(), budgets, last_probe: 0 }
     }
 
     pub(super) fn next_probe(&mut self) -> u64 {
@@ -237,7 +237,7 @@ impl Protocol {
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack. Without a nack, from the
     /// member's zone if that was asked, a firewall may be refusing this node's packets to all of them.
-    pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &BTreeMap<NodeId, bool>) {
+    pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &SmallMap<NodeId, bool>) {
         let Some((member, check)) = self.cx.members.get(id).zip(self.swim.ports.running.get(id)) else {
             return;
         };

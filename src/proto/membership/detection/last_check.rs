@@ -5,7 +5,7 @@
 //! 80 % of its packets, a suspicion of 3 s with three accusers causes 61 false deaths a minute without the check. With it
 //! there are none, even at 250 ms with one accuser.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::grace::LatePing;
@@ -14,6 +14,7 @@ use super::probe::{PingPurpose, Prober};
 use super::suspicion::{self, Suspicion};
 use crate::NodeId;
 use crate::proto::{Context, Io, Member, Members, PathReports, Protocol, Time, Timer};
+use crate::util::small_map::SmallMap;
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);
@@ -30,7 +31,7 @@ const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct LastChecks(BTreeMap<NodeId, Check>);
+pub(in crate::proto) struct LastChecks(SmallMap<NodeId, Check>);
 
 #[derive(Clone, Debug)]
 struct Check {

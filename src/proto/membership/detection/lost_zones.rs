@@ -1,15 +1,13 @@
 //! Tells a cut between zones from deaths. A wholly silent remote zone is *lost*: its members stay suspect.
 
-use std::collections::BTreeMap;
-
 use super::suspicion::{self, Suspicion};
 use super::zones::Zone;
 use crate::proto::{Context, Member, MemberChange, Members, Protocol, Time, Timer};
-use crate::{EventData, EventKind, NodeId, NodeStatus};
+use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct LostZones(BTreeMap<Zone, (Time, u64)>);
+pub(in crate::proto) struct LostZones(SmallMap<Zone, (Time, u64)>);
 
 impl LostZones {
     pub(in crate::proto) fn contains(&self, zone: &Zone) -> bool {

@@ -3,10 +3,11 @@
 //! Of Lifeguard's rules this one prevents the most false deaths. In the paper's interval experiment, simulated with 128
 //! nodes, it leaves 5.7 % of SWIM's. All three rules leave 3.5 %, and none remain with void probes and the last check.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use crate::NodeId;
 use crate::proto::{ProtocolConfig, Time};
+use crate::util::small_map::SmallMap;
 
 /// Lifeguard's β: the ratio of the maximum timeout to the minimum.
 const BETA: u32 = 6;
@@ -18,7 +19,7 @@ pub(crate) struct Suspicion {
     pub(crate) since: Time,
     /// The first accusation that the suspect has not answered, which may precede the suspicion.
     accused: Time,
-    accusers: BTreeMap<NodeId, Time>,
+    accusers: SmallMap<NodeId, Time>,
     min: Duration,
     max: Duration,
     needed: usize,
@@ -58,7 +59,7 @@ impl Suspicion {
         Self {
             since: now,
             accused: now,
-            accusers: BTreeMap::from([(accuser, now)]),
+            accusers: SmallMap::from([(accuser, now)]),
             min: shortest(config, members),
             max: longest(config, members),
             needed: confirmations_needed(config, members),

@@ -1,7 +1,7 @@
 //! Decides whom to dial when, and handles lost connections and failed dials. A lost connection triggers a probe, never
 //! a death.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::rejoin;
@@ -11,6 +11,7 @@ use crate::proto::{
     Context, Io, Member, MemberChange, Members, Now, Output, Protocol, SyncState, Time, Timer,
 };
 use crate::util::backoff;
+use crate::util::small_map::SmallMap;
 use crate::wire::CloseCode;
 
 /// Staggers the dials of nodes that discover each other together: a handshake costs each side about 1 ms.
@@ -36,7 +37,7 @@ pub(in crate::proto) struct Dials {
     /// Invariant: the number of members whose `linked` is set.
     links: usize,
     due: VecDeque<NodeId>,
-    running: BTreeMap<NodeId, Time>,
+    running: SmallMap<NodeId, Time>,
     /// The first peer that this node was connected to.
     first_peer: Option<NodeId>,
 }

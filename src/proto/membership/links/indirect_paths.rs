@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::proto::membership::table::rate_limit::RateLimit;
 use crate::proto::{Context, Member, Members, Now, Protocol, RingPlace, Time};
 use crate::wire::kind;
-use crate::{NodeId, NodeInfo, NodeStatus};
+use crate::{NodeId, NodeInfo, NodeStatus, util::small_map::SmallMap};
 
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path that has returned is
 /// found within a minute.
@@ -29,7 +29,7 @@ const FORWARDS_BURST: u32 = 2_000;
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct IndirectPaths {
     /// Invariant: the keys are exactly the members whose `indirect` is set, and those are live.
-    paths: BTreeMap<NodeId, IndirectPath>,
+    paths: SmallMap<NodeId, IndirectPath>,
     /// Apart from the limit of reports, so that confirmed writes cannot crowd out indirect pings.
     forward_limit: RateLimit,
 }
@@ -46,7 +46,7 @@ struct IndirectPath {
 
 impl IndirectPaths {
     pub(in crate::proto) fn new() -> Self {
-        Self { paths: BTreeMap::new(), forward_limit: RateLimit::new(FORWARDS_PER_SECOND, FORWARDS_BURST) }
+        Self { paths: SmallMap::new(), forward_limit: RateLimit::new(FORWARDS_PER_SECOND, FORWARDS_BURST) }
     }
 
     /// Drops a member that was removed from the table.

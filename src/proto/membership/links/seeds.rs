@@ -1,12 +1,12 @@
 //! Schedules contacts with seeds. A seed is only a number here; the host resolves and dials it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::overlay::Overlay;
 use super::rejoin::{first_wait, shared_interval};
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
 use crate::util::backoff;
-use crate::{NodeId, NodeStatus};
+use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The interval for a seed that answers: its name may resolve differently later.
 const ANSWERED: Duration = Duration::from_secs(30);
@@ -85,7 +85,7 @@ impl Seed {
 
 /// All seeds, by the numbers that the host gave them.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct Seeds(BTreeMap<u64, Seed>);
+pub(in crate::proto) struct Seeds(SmallMap<u64, Seed>);
 
 impl Seeds {
     /// Whether a seed may still lead to an unknown node.

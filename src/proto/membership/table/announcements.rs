@@ -3,11 +3,12 @@
 //!
 //! Two halves of 100 simulated nodes agree 3.2 s after their partition has healed, and after 5.2 s without announcements.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::members::rank;
 use crate::NodeId;
 use crate::proto::{Context, Protocol, Time, Timer};
+use crate::util::small_map::SmallMap;
 use crate::wire::{Packet, SignedClaim, kind};
 
 /// The minimum delay, in which a claim that is already being relayed can arrive.
@@ -17,7 +18,7 @@ const SPREAD: Duration = Duration::from_secs(2);
 
 /// When each member's claim is due to be spread.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct Announcements(BTreeMap<NodeId, Time>);
+pub(in crate::proto) struct Announcements(SmallMap<NodeId, Time>);
 
 impl Announcements {
     pub(in crate::proto) fn schedule(&mut self, cx: &mut Context, id: &NodeId) {

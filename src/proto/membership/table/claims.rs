@@ -1,7 +1,7 @@
 //! Applies claims to the member table. A claim is SWIM's alive or leave message, signed by the node that it describes.
 //! Claims that would change nothing are not verified.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
 use crate::proto::membership::links::rejoin::plan_absent_dials;
 use crate::proto::{Context, CoreCrypto, Member, Members, Now, Protocol, Time};
 use crate::wire::{Accusation, ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
-use crate::{EventKind, NodeId, NodeStatus};
+use crate::{EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a clock that is set to
 /// the wrong time zone, and bounds how long a wrong epoch outranks correct ones.
@@ -23,7 +23,7 @@ const REQUEST_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// When each missing claim was last requested.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct ClaimRequests(BTreeMap<NodeId, Time>);
+pub(in crate::proto) struct ClaimRequests(SmallMap<NodeId, Time>);
 
 impl ClaimRequests {
     /// Requests a claim and its certificates from the peer that named it.

@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 pub(crate) use super::member::{Member, PortTrust, rank};
 use crate::proto::{Time, membership::detection::round_trip::Rtt};
 use crate::wire::{ClaimBody, RowStatus, SignedClaim, Span};
-use crate::{NodeId, NodeStatus};
+use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RingPlace {
@@ -58,7 +58,7 @@ pub(crate) struct Members {
     /// The sum of the rows' hashes.
     hash: u64,
     live: usize,
-    forgotten: BTreeMap<NodeId, Forgotten>,
+    forgotten: SmallMap<NodeId, Forgotten>,
     last_departure: Option<Time>,
     chains: Arc<BTreeMap<u64, Bytes>>,
     /// A member was removed since the last sweep, so its chain may be unused.
@@ -78,7 +78,7 @@ impl Members {
             table: BTreeMap::new(),
             hash: 0,
             live: 0,
-            forgotten: BTreeMap::new(),
+            forgotten: SmallMap::new(),
             last_departure: None,
             chains: Arc::default(),
             has_shrunk: false,

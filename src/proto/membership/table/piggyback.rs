@@ -1,11 +1,10 @@
 //! Piggybacks membership updates on pings and acks (SWIM §4.1), as a fallback for the relays.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use crate::NodeId;
 use crate::proto::{Members, membership::detection::schedule};
+use crate::util::small_map::SmallMap;
 use crate::wire::{Packet, limits};
 
 /// The largest piggybacked update in bytes; with more, a ping would not fit in a datagram.
@@ -13,7 +12,7 @@ const UPDATE_LEN_MAX: usize = 1_000;
 
 /// The latest encoded update about each member, and how many more times to send it (never 0).
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct Piggyback(BTreeMap<NodeId, (Bytes, u32)>);
+pub(in crate::proto) struct Piggyback(SmallMap<NodeId, (Bytes, u32)>);
 
 impl Piggyback {
     pub(in crate::proto) fn forget(&mut self, member: &NodeId) {

@@ -1,9 +1,8 @@
 //! Per-sender token buckets that bound the work caused by claims, accusations and ping requests.
 
-use std::collections::BTreeMap;
-
 use crate::NodeId;
 use crate::proto::Time;
+use crate::util::small_map::SmallMap;
 use crate::wire::limits;
 
 /// The suspicions per second that peers may report before suspects are pinged at once. Real ones are rarer.
@@ -19,12 +18,12 @@ pub(in crate::proto) struct RateLimit {
     per_second: u32,
     burst: u32,
     /// Thousandths of tokens left; a sender without an entry has a full bucket.
-    left: BTreeMap<NodeId, (Time, u64)>,
+    left: SmallMap<NodeId, (Time, u64)>,
 }
 
 impl RateLimit {
     pub(in crate::proto) fn new(per_second: u32, burst: u32) -> Self {
-        Self { per_second, burst, left: BTreeMap::new() }
+        Self { per_second, burst, left: SmallMap::new() }
     }
 
     pub(in crate::proto) fn for_reports() -> Self {

@@ -16,7 +16,9 @@ use crate::proto::{
     Context, CoreCrypto, Members, Now, Protocol, Store, Time, store::Precedence, time::millis,
 };
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
-use crate::{Error, NodeId, NodeStatus, ReviewedOrder, StateType, types::built_in::BuiltIn};
+use crate::{
+    Error, NodeId, NodeStatus, ReviewedOrder, StateType, types::built_in::BuiltIn, util::small_map::SmallMap,
+};
 
 /// The bytes of refused orders kept of one peer, some 5,000 orders. The rest has its turn once those are settled.
 const OFFER_LEN_MAX: usize = 1 << 20;
@@ -120,7 +122,7 @@ impl VoteCount {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disputes {
     open: BTreeMap<OrderHash, Dispute>,
-    ballots: BTreeMap<NodeId, Ballot>,
+    ballots: SmallMap<NodeId, Ballot>,
 }
 
 impl Disputes {

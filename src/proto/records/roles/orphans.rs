@@ -3,7 +3,7 @@
 //! They are from before `enforce`, or their signer was revoked. They stay in force where they are, so that no balancer
 //! changes. A node with the grant *adopts* them: it writes them again in its own name.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::disputes::{DisputeVerdict, overruling, voters};
@@ -11,7 +11,9 @@ use super::{LISTED_MAX, OrderGuard, review_soon, reviewed, rights, size_of_order
 use crate::proto::output::OrderNews;
 use crate::proto::{Io, Now, Output, Protocol, Ranges, Store, Time, Vector, store::PAGE, store::Precedence};
 use crate::wire::{Dots, RecordBatch, limits};
-use crate::{NodeId, ReviewedOrder, StateType, SyncableState, types::built_in::BuiltIn};
+use crate::{
+    NodeId, ReviewedOrder, StateType, SyncableState, types::built_in::BuiltIn, util::small_map::SmallMap,
+};
 
 /// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
 const ADOPTED_AT_ONCE: usize = 48 * 1024;
@@ -21,9 +23,9 @@ const ASKS_FOR: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Orphans {
     /// Has no empty vector.
-    dots: BTreeMap<StateType, Vector>,
+    dots: SmallMap<StateType, Vector>,
     /// The digest of each type when it was last searched.
-    searched: BTreeMap<StateType, u64>,
+    searched: SmallMap<StateType, u64>,
     /// Since when there are orphans that this node may adopt.
     since: Option<Time>,
     adopted: VecDeque<ReviewedOrder>,

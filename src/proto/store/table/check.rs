@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Fate, RecordRef, RecordTable, signer_of, terms, vector::range_hash};
 use crate::proto::store::dots::block_of;
+use crate::util::small_map::SmallMap;
 
 impl RecordTable {
     pub(in super::super) fn check(&self) {
@@ -12,7 +13,7 @@ impl RecordTable {
         let mut ends = 0;
         let mut ended = 0;
         let mut sums = BTreeMap::new();
-        let mut signers = BTreeMap::new();
+        let mut signers = SmallMap::new();
         let mut stays = vec![0_u64; self.entries.len()];
         let mut leases = 0_u64;
         for (number, held) in self.from(0) {

@@ -1,12 +1,13 @@
 //! A table's version vector: the known dots and the floor of each source epoch, and their terms in the digest.
 
-use std::{collections::BTreeMap, hash::Hasher as _};
+use std::hash::Hasher as _;
 
 use siphasher::sip::SipHasher13;
 
 use super::{RecordTable, SourceEpoch};
 use crate::NodeId;
 use crate::proto::store::{dots::DotIndex, ranges::Ranges};
+use crate::util::small_map::SmallMap;
 
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
@@ -87,7 +88,7 @@ impl RecordTable {
                 dots: DotIndex::default(),
                 hasher,
                 stays: 0,
-                signers: BTreeMap::new(),
+                signers: SmallMap::new(),
             };
             match self.unused.pop() {
                 Some(unused) => self.entries[unused as usize] = entry,

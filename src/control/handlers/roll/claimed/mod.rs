@@ -2,7 +2,7 @@
 
 mod review;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::{
     claim::WrittenClaim,
@@ -28,7 +28,10 @@ use crate::{
         Drain, DrainAnswer, DrainView, Order,
         roll_claim::{RollClaim, is_of_roll},
     },
-    util::shown::{self, listed},
+    util::{
+        shown::{self, listed},
+        small_map::SmallMap,
+    },
 };
 
 /// The roll that a client's connection has claimed.
@@ -38,7 +41,7 @@ pub(in crate::control) struct ClaimedRoll {
     scope: RollScope,
     claim: WrittenClaim,
     /// The turns that have had room, by their selector.
-    turns: BTreeMap<String, BegunTurn>,
+    turns: SmallMap<String, BegunTurn>,
     /// The number of turns that have had room or were skipped.
     begun: usize,
 }
@@ -74,7 +77,7 @@ impl ClaimedRoll {
         claim: WrittenClaim,
     ) -> Result<Self, Refusal> {
         let mut roll =
-            Self { service: service.clone(), terms, scope, claim, turns: BTreeMap::new(), begun: 0 };
+            Self { service: service.clone(), terms, scope, claim, turns: SmallMap::new(), begun: 0 };
         roll.share()?;
         Ok(roll)
     }

@@ -17,6 +17,7 @@ use super::peer::KeeperPeer;
 use super::placement::{Candidates, RunId, SlotReplicas};
 use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::Moment;
+use crate::util::small_map::SmallMap;
 
 /// The time without a seed after which a new node stops waiting for a peer that answers, and for one that does not.
 const SEEDING_STALLED: Duration = Duration::from_secs(30);
@@ -44,7 +45,7 @@ pub(crate) struct KeeperProtocol {
     me: Option<RunId>,
     candidates: Candidates,
     slots: Vec<SlotState>,
-    peers: BTreeMap<RunId, KeeperPeer>,
+    peers: SmallMap<RunId, KeeperPeer>,
     /// The tasks that wait, by the time at which they are due.
     later: BTreeMap<Moment, Vec<KeeperTask>>,
     /// The time of the sync, or of the last seed.
@@ -60,7 +61,7 @@ impl KeeperProtocol {
             me: None,
             candidates: Candidates::default(),
             slots: vec![SlotState::default(); SLOTS],
-            peers: BTreeMap::new(),
+            peers: SmallMap::new(),
             later: BTreeMap::new(),
             seeded_at: Moment::ZERO,
             halved_at: None,
@@ -131,7 +132,7 @@ impl KeeperProtocol {
         }
         let is_due = |due: Option<Moment>| due.is_some_and(|due| due <= now);
         let mut calls = Vec::new();
-        for (&to, peer) in &mut self.peers {
+        for (&to, peer) in self.peers.iter_mut() {
             if is_due(peer.requests_due()) {
                 calls.push(pack_requests(to, peer, now));
             }

@@ -1,11 +1,10 @@
 //! Follows the membership: the replicas of each slot, the seeds that they need, and the node that decides its requests.
 
-use std::collections::BTreeMap;
-
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId};
 use crate::lb::limits::keeper::{peer::KeeperPeer, store::SlotRoute};
 use crate::lb::live_nodes::Moment;
+use crate::util::small_map::SmallMap;
 
 impl KeeperProtocol {
     /// Follows the membership, and seeds the nodes that get new roles.
@@ -107,7 +106,7 @@ impl KeeperProtocol {
 }
 
 /// Queues a slot's buckets for a peer. A seed with all buckets takes precedence over one with only the empty ones.
-fn queue_seed(peers: &mut BTreeMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
+fn queue_seed(peers: &mut SmallMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
     if let Some(peer) = peers.get_mut(&to) {
         *peer.seeds.entry(slot).or_insert(only_empty) &= only_empty;
     }

@@ -7,12 +7,12 @@ mod indirect_ping;
 mod ping;
 pub(in crate::proto::membership) mod timing;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::{grace::LatePing, zones::RemoteTurn};
 use crate::proto::{Context, Io, Output, PathReports, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
-use crate::{NodeId, ProbeOutcome};
+use crate::{NodeId, ProbeOutcome, util::small_map::SmallMap};
 
 /// Unanswered pings are forgotten after this long, which bounds their number. Those that decide anything end sooner.
 const PING_AGE_MAX: Duration = Duration::from_secs(60);
@@ -21,8 +21,8 @@ const PING_AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Prober {
     last_ping: u64,
-    pings: BTreeMap<u64, Pinged>,
-    probes: BTreeMap<u64, Probe>,
+    pings: SmallMap<u64, Pinged>,
+    probes: SmallMap<u64, Probe>,
 }
 
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ struct Probe {
     target: NodeId,
     since: Time,
     /// The helpers asked for an indirect ping, and whether each has sent a nack.
-    helpers: BTreeMap<NodeId, bool>,
+    helpers: SmallMap<NodeId, bool>,
     /// Further members that were asked, in search of one that reaches the target.
     further: Vec<NodeId>,
     /// The transport has shown that the direct path works, although the ack is late.
@@ -182,7 +182,7 @@ impl Protocol {
             seq,
             target: target.clone(),
             since: now.time,
-            helpers: BTreeMap::new(),
+            helpers: SmallMap::new(),
             further: Vec::new(),
             is_merely_slow: false,
         };
