@@ -16,7 +16,10 @@ use super::{
     suggestions::{distance, nearest},
     syntax::{self, Source, line_at},
 };
-use crate::{ConfigFault, Error, util::shown};
+use crate::{
+    ConfigFault, Error,
+    util::{cold::ColdSort as _, shown},
+};
 
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
@@ -206,7 +209,7 @@ fn read_table(
     let directory = source.path.and_then(Path::parent);
     let mut entries: Vec<_> = table.iter().collect();
     // Faults in the order of the file.
-    entries.sort_by_key(|(key, _)| (key.get_ref() != PROFILE, key.span().start));
+    entries.cold_sort_by_key(|(key, _)| (key.get_ref() != PROFILE, key.span().start));
     for (key, value) in entries {
         let name = format!("{prefix}{}", key.get_ref());
         let at = key.span().start;
@@ -253,8 +256,8 @@ fn read_variables(
     faults: &mut FaultList,
 ) {
     let mut variables: Vec<_> = variables.into_iter().filter(|(name, _)| is_ours(name)).collect();
-    variables.sort(); // the environment has no order of its own
-    variables.sort_by_key(|(name, _)| *name != *variable(PROFILE));
+    variables.cold_sort(); // the environment has no order of its own
+    variables.cold_sort_by_key(|(name, _)| *name != *variable(PROFILE));
     let mut set = Vec::new();
     let mut empty = Vec::new();
     let mut of_kubernetes = Vec::new();

@@ -8,6 +8,7 @@ use super::{
     suggestions::nearest,
     syntax::Source,
 };
+use crate::util::cold::ColdSort as _;
 
 /// The keys of the `[agent]` table.
 const OF_AGENT: [&str; 5] = ["socket", "log", "ready-file", "metrics", "ui"];
@@ -17,7 +18,7 @@ pub(super) fn remarks(source: &Source<'_>, document: &DeTable<'_>, cluster: &DeT
     let mut remarks = Vec::new();
     let mut above = Vec::new();
     let mut tables: Vec<_> = document.iter().filter(|(name, _)| name.get_ref() != "cluster").collect();
-    tables.sort_by_key(|(name, _)| name.span().start);
+    tables.cold_sort_by_key(|(name, _)| name.span().start);
     for (name, value) in tables {
         let place = source.place(name.span().start);
         match value.get_ref() {

@@ -9,7 +9,10 @@ use super::{
     spiffe::{SpiffeName, cluster_fault},
     x509,
 };
-use crate::{NodeId, util::shown};
+use crate::{
+    NodeId,
+    util::{cold::ColdSort as _, shown},
+};
 
 const REMEDY: &str = "use a DNS pattern such as \"*.lb.example.com\", or a SPIFFE prefix such as \
                       \"spiffe://example.com/ns/edge/sa\"";
@@ -70,7 +73,7 @@ impl NameRule {
             Self::Spiffe { .. } => vec![x509::only_uri(der)?],
         };
         let mut nodes: Vec<_> = names.iter().filter_map(|name| rule.node_of(name)).collect();
-        nodes.sort();
+        nodes.cold_sort();
         nodes.dedup();
         let listed = || names.iter().take(LISTED_MAX).map(|name| shown::quoted(name)).collect::<Vec<_>>();
         match nodes.as_slice() {

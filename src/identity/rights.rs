@@ -3,7 +3,7 @@
 //! A path grants the intersection over its certificates. A chain with several paths grants their union, because its
 //! holder could send each path alone.
 
-use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
+use std::{cell::RefCell, sync::Arc};
 
 use rustls::pki_types::CertificateDer;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
@@ -16,6 +16,7 @@ use super::{
     x509::{self, unix_time},
 };
 use crate::Grants;
+use crate::util::cold::ColdSort as _;
 
 /// The grants of all paths of a chain that were valid at any time.
 #[derive(Default)]
@@ -74,7 +75,7 @@ impl ChainGrants {
         };
         let mut issuers = authorities.with_intermediates(sent);
         // webpki gives up after 100 signatures. The order of the chain must not decide which paths it has seen by then.
-        issuers.sort_by(|a, b| a[..].cmp(&b[..]));
+        issuers.cold_sort_by(|a, b| a[..].cmp(&b[..]));
         let found = RefCell::new(Self::default());
         let note = |path: &VerifiedPath<'_>| {
             let check = |lists| authorities.check(path, &PathRules { now: None, lists, needs_list: false });
@@ -93,8 +94,10 @@ impl ChainGrants {
         };
         // If a path was ever valid, it was valid at the latest start among its certificates.
         let starts = issuers.iter().filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
-        let times: BTreeSet<_> =
+        let mut times: Vec<_> =
             starts.filter(|start| *start > leaf.not_before).chain([leaf.not_before]).collect();
+        times.cold_sort();
+        times.dedup();
         let algorithms = provider().signature_verification_algorithms.all;
         let anchors = authorities.anchors();
         for time in times.into_iter().map(unix_time) {

@@ -7,6 +7,7 @@ use metrics::{Label, describe_gauge, gauge};
 
 use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
 use crate::NodeId;
+use crate::util::cold::ColdSort as _;
 
 /// The most series of one gauge. Any peer can add pools and balancers, and Prometheus stores each series once per node.
 pub const SERIES_MAX: usize = 500;
@@ -84,7 +85,7 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
 pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
     // The pools with the smallest ready share come first, so that the bound drops those that need no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
-    pools.sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
+    pools.cold_sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
     let sizes = pools.iter().map(|(pool, (size, _))| (pool, *size));
     let ready = pools.iter().map(|(pool, (_, ready))| (pool, *ready));
     [

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::{
     NodeId,
     net::{Closed, conn::Conn},
-    util::small_map::SmallMap,
+    util::{cold::ColdSort as _, small_map::SmallMap},
     wire::CloseCode,
 };
 
@@ -274,7 +274,7 @@ impl ConnectionPool {
         let surplus = current().filter(|conn| conn.is_open()).count().saturating_sub(max);
         let mut oldest: Vec<_> =
             current().filter(|conn| conn.is_open() && Some(conn.id) != newest).cloned().collect();
-        oldest.sort_by_key(|conn| (!conn.directs.is_idle(), conn.used.load(Relaxed)));
+        oldest.cold_sort_by_key(|conn| (!conn.directs.is_idle(), conn.used.load(Relaxed)));
         oldest.truncate(surplus);
         oldest
     }

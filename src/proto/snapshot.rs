@@ -76,7 +76,7 @@ impl Refused {
     fn restore_covers(&self, store: &mut Store, covers: &Covers, spent: &SpentDates, now: Now) {
         // No peer may have the records of a wrong epoch. Those that they superseded would count as deleted.
         let wrong = self.dots.keys().filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
-        let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of).collect();
+        let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of.clone()).collect();
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
             let Some((of, known)) = store.kept_dots(dots).filter(|(of, _)| !wrong.contains(of)) else {
                 continue;

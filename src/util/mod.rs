@@ -3,6 +3,8 @@
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
 pub mod backoff;
 pub(crate) mod clock;
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+pub mod cold;
 pub(crate) mod debug_log;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "`for_command` exports it"))]
 pub mod files;

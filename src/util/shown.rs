@@ -1,7 +1,7 @@
 //! Formats user-supplied values and paths for messages: on one line, truncated, and hidden if they may be a private
 //! key.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::HashSet, path::Path};
 
 /// The most characters of a value that a message shows.
 const SHOWN_MAX: usize = 120;
@@ -140,7 +140,7 @@ pub fn may_be_key(text: &str) -> bool {
     let is_dump = text.contains("Private-Key:"); // the output of `openssl pkey -text`
     // The `d` of a JWK for a curve of 256, 384 or 521 bits.
     let is_scalar = |word: &str| matches!(word.len(), 43 | 64 | 88) && is_random(word.as_bytes());
-    let is_varied = |bytes: &Vec<u8>| bytes.iter().collect::<BTreeSet<_>>().len() >= 8;
+    let is_varied = |bytes: &Vec<u8>| bytes.iter().collect::<HashSet<_>>().len() >= 8;
     is_dump
         || text.contains("-BEGIN ")
         || is_key(text)

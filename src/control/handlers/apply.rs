@@ -29,7 +29,7 @@ use crate::{
         fleet::{FloorAnswers, PoolChange},
         typed_limits,
     },
-    util::shown,
+    util::{cold::ColdSort as _, shown},
 };
 
 /// The first node of a cluster is synced three seconds after its start.
@@ -153,7 +153,7 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
         // Balancers apply the writes one by one, and a pool must not be empty in between.
-        writes.sort_by_key(EntryWrite::leaves_a_pool);
+        writes.cold_sort_by_key(EntryWrite::leaves_a_pool);
         write(service, &request, writes, rules)?;
         OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
     }

@@ -21,7 +21,7 @@ use crate::{
         BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
         fleet::{BalancerRecords, MemberRecord},
     },
-    util::{clock, shown::listed, sync::lock},
+    util::{clock, cold::ColdSort as _, shown::listed, sync::lock},
 };
 
 const EVERY: Duration = Duration::from_millis(500);
@@ -192,6 +192,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
         }
         balancers.push(row);
     }
-    balancers.sort_by(|a, b| (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer)));
+    balancers
+        .cold_sort_by(|a, b| (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer)));
     Ok(BalancerList { balancers })
 }

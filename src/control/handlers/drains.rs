@@ -33,6 +33,7 @@ use crate::{
         Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, Order, fleet::BalancerRecords,
         roll_claim::RollClaim,
     },
+    util::cold::CollectMap as _,
 };
 
 /// Interval between progress reports to a client that waits for a drain.
@@ -300,7 +301,7 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
         }
     }
     let notes = |note: fn(&NodeProgress) -> &Option<String>| {
-        view.nodes.iter().filter_map(|(node, at)| Some((node.clone(), note(at).clone()?))).collect()
+        view.nodes.iter().filter_map(|(node, at)| Some((node.clone(), note(at).clone()?))).collect_map()
     };
     DrainProgress {
         backend: backend.into(),

@@ -19,7 +19,7 @@ use crate::{
         },
     },
     types::built_in::BuiltIn,
-    util::{clock, small_map::SmallMap},
+    util::{clock, cold::ColdSort as _, small_map::SmallMap},
 };
 
 /// A record expires, so that a node that has restarted without the source loses its claim.
@@ -128,7 +128,7 @@ fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
 
 pub(in crate::control) fn list(cluster: &Cluster) -> SourceList {
     let mut sources = rows(cluster, None);
-    sources.sort_by(|a, b| (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id)));
+    sources.cold_sort_by(|a, b| (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id)));
     SourceList { sources }
 }
 

@@ -10,7 +10,7 @@ use crate::{
     lb::{
         BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused, steering::hold_of_all_drains,
     },
-    util::clock,
+    util::{clock, cold::ColdSort as _},
 };
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl BalancerReports {
             match balancers {
                 Ok(mut balancers) => {
                     for view in balancers.values_mut() {
-                        view.servers.sort_by(|a, b| a.name.cmp(&b.name));
+                        view.servers.cold_sort_by(|a, b| a.name.cmp(&b.name));
                     }
                     seen.nodes.insert(node, balancers);
                 }

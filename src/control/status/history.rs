@@ -16,7 +16,7 @@ use crate::{
         json::{moment, of_event},
     },
     lb::{BackendView, Change, Fleet},
-    util::{clock, sync::lock},
+    util::{clock, cold::ColdSort as _, sync::lock},
 };
 
 const EVENTS_MAX: usize = 500;
@@ -67,7 +67,7 @@ impl History {
         let Events { kept, .. } = &*lock(&self.kept);
         let mut events: Vec<_> = kept.iter().cloned().collect();
         // An order is added once its author is known, and belongs before its effects.
-        events.sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
+        events.cold_sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
         events.split_off(events.len().saturating_sub(limit))
     }
 

@@ -10,7 +10,7 @@ use crate::{
         Service,
         messages::{json::millis, node_answers::LatencyRow},
     },
-    util::small_map::SmallMap,
+    util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
 /// Timeout of one wait for the initial sync, which is then retried.
@@ -37,7 +37,7 @@ pub(in crate::control) fn rows(samples: impl IntoIterator<Item = (NodeId, Durati
 }
 
 fn row(writer: &NodeId, mut spans: Vec<Duration>) -> LatencyRow {
-    spans.sort_unstable();
+    spans.cold_sort();
     let percentile = |percent: usize| millis(spans[(spans.len() * percent).div_ceil(100) - 1]);
     LatencyRow {
         node_id: writer.as_str().into(),

@@ -22,6 +22,7 @@ use crate::{
         fleet::BalancerRecords, roll_claim::RollClaim,
     },
     util::{
+        cold::{ColdSort as _, CollectMap as _},
         shown::{self, listed},
         small_map::SmallMap,
     },
@@ -101,7 +102,7 @@ fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<BackendCen
     let alive = nodes.iter().filter(|(_, node)| node.status == NodeStatus::Alive);
     let reached_through = alive
         .filter_map(|(id, node)| Some((id.to_string(), node.reached_through.as_ref()?.to_string())))
-        .collect();
+        .collect_map();
     let nodes = nodes.into_iter().filter(|(_, node)| node.status != NodeStatus::Left);
     let zones = cluster.stats().membership.zones.into_iter();
     let mut seen = Seen {
@@ -302,7 +303,7 @@ impl Reported {
     fn of(records: &BalancerRecords) -> Self {
         let mut all = Self::default();
         for (name, mut places) in records.unused() {
-            places.sort_by_key(|(_, unused)| unused.cause);
+            places.cold_sort_by_key(|(_, unused)| unused.cause);
             let worst = places[0].1;
             places.retain(|(_, unused)| unused.cause == worst.cause);
             let why = shown::beginning(&worst.why, CAUSE_MAX);

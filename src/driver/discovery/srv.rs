@@ -31,7 +31,7 @@ use self::{
 };
 use crate::{
     config::read_bounded,
-    util::{clock, small_map::SmallMap},
+    util::{clock, cold::ColdSort as _, small_map::SmallMap},
 };
 
 /// Time limit of a seed's query.
@@ -242,7 +242,7 @@ fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0 gets a small rate.
     let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
     let mut drawn: Vec<_> = targets.into_iter().map(|target| (draw(&target), target)).collect();
-    drawn.sort_by(|(a, one), (b, other)| one.priority.cmp(&other.priority).then(a.total_cmp(b)));
+    drawn.cold_sort_by(|(a, one), (b, other)| one.priority.cmp(&other.priority).then(a.total_cmp(b)));
     if drawn.len() > count {
         random.shuffle(&mut drawn[count - HOSTS_AT_RANDOM..]);
     }

@@ -25,7 +25,7 @@ use crate::{
         subject_terms::SubjectMarks,
         x509::{self, Facts},
     },
-    util::{clock, shown},
+    util::{clock, cold::ColdSort as _, shown},
 };
 
 /// Issuers.
@@ -129,7 +129,7 @@ impl Authority {
     pub fn issuers(&self) -> Vec<IssuerInfo> {
         let records = self.ledger().others(ISSUERS);
         let mut issuers: Vec<_> = records.iter().filter_map(|record| self.describe_issuer(record)).collect();
-        issuers.sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
+        issuers.cold_sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
         issuers
     }
 
@@ -253,7 +253,7 @@ impl Authority {
         issuers.retain(|issuer| issuer.standing == Standing::Valid && !issuer.under_old_root);
         let is_preferred =
             |issuer: &IssuerInfo| Some(issuer.name.as_str()) == terms.issuer().or(terms.zone());
-        issuers.sort_by_key(|issuer| (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after)));
+        issuers.cold_sort_by_key(|issuer| (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after)));
         match (issuers.first(), terms.issuer()) {
             (None, _) => {
                 Err(fault("token", "no valid issuer is on record", "make one: phalanx issuer create"))
@@ -275,7 +275,7 @@ impl Authority {
     pub fn tokens(&self) -> Vec<TokenInfo> {
         let records = self.ledger().others(TOKENS);
         let mut tokens: Vec<_> = records.iter().filter_map(|record| self.describe_token(record)).collect();
-        tokens.sort_by_key(|token| token.since);
+        tokens.cold_sort_by_key(|token| token.since);
         tokens
     }
 

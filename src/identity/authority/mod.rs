@@ -42,7 +42,7 @@ use self::{
 use super::{pem::certificates_pem, spiffe::check_cluster_name, x509};
 use crate::{
     Error,
-    util::{clock, sync::lock},
+    util::{clock, cold::ColdSort as _, sync::lock},
 };
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
@@ -166,7 +166,7 @@ impl Authority {
     #[must_use]
     pub fn issued(&self) -> Vec<Issued> {
         let mut issued: Vec<_> = self.ledger().iter().map(|leaf| self.describe(leaf)).collect();
-        issued.sort_by(|a, b| {
+        issued.cold_sort_by(|a, b| {
             (&a.node_id, a.not_before, &a.serial).cmp(&(&b.node_id, b.not_before, &b.serial))
         });
         issued

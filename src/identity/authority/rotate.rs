@@ -15,7 +15,7 @@ use crate::{
         file::{self, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
-    util::clock,
+    util::{clock, cold::ColdSort as _},
 };
 
 /// How many certificates an error names.
@@ -262,7 +262,7 @@ impl Authority {
                 issuer: None,
             });
         }
-        waiting.sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
+        waiting.cold_sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
         drop(ledger);
         for issuer in self.issuers() {
             if issuer.under_old_root && issuer.standing == Standing::Valid {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::listing::{Author, EntryField, EntryOwner, Listing};
 use super::{Backend, or_default};
 use crate::lb::list::{ListEntry, ReadEntry};
-use crate::{Error, NodeId, Options, SyncableState, Value};
+use crate::{Error, NodeId, Options, SyncableState, Value, util::cold::CollectMap as _};
 
 /// An entry whose last field was unset stays as a record for this long. A removal would win over concurrent edits.
 const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);
@@ -69,7 +69,7 @@ impl Serialize for Stamped {
             books: Bookkeeping,
         }
         let edited = EntryField::ALL.into_iter().filter(|field| self.is_edited(*field));
-        let edits = edited.map(|field| (field.name().into(), self.version(field))).collect();
+        let edits = edited.map(|field| (field.name().into(), self.version(field))).collect_map();
         let Listing { entry, operator_weight, owner, disabled_by, weight_by } = &self.listing;
         let books = Bookkeeping {
             versions: Some(Versions { base: self.base, edits }),

@@ -14,7 +14,10 @@ use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, TableLogic};
 use super::{Change, ChangeStream, record_check, validate};
 use crate::map::views::Views;
-use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, Value, util::sync::DeferredLogs};
+use crate::{
+    Cluster, Error, NodeId, StateChange, StateType, Subscription, Value,
+    util::{cold::CollectMap as _, sync::DeferredLogs},
+};
 
 /// One node's part of a counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +77,7 @@ impl ViewRule for SumRule {
             .iter()
             .filter(|(node, register)| counts(node, register))
             .map(|(node, register)| (node.clone(), register.value))
-            .collect();
+            .collect_map();
         (!parts.is_empty()).then(|| CounterView::of(parts))
     }
 

@@ -9,6 +9,7 @@ use super::Order;
 use super::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
 use super::program::ProgramLoad;
 use crate::map::views::Views;
+use crate::util::cold::CollectMap as _;
 use crate::util::sync::{read, write};
 
 /// The name under which the embedding program is listed among the balancers.
@@ -151,7 +152,7 @@ impl Locals {
         let mut all = read(&self.balancers).clone();
         if self.program.is_counting() {
             let counts = self.program.all().into_iter();
-            let carried = counts.map(|(target, open)| (target, Carried { open, obeys: true })).collect();
+            let carried = counts.map(|(target, open)| (target, Carried { open, obeys: true })).collect_map();
             all.insert(PROGRAM.into(), BalancerView { carried, ..BalancerView::default() });
         }
         all

@@ -19,7 +19,7 @@ use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decod
 use crate::lb::table::{Changes, TableLogic};
 use crate::map::views::Views;
 use crate::types::drain_key::{key_of, parts_of};
-use crate::{NodeId, StateChange, StateType, SyncableState};
+use crate::{NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _};
 
 /// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers or requests that
 /// would go on without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
@@ -567,7 +567,7 @@ impl Drained {
             view.nodes.insert(node.clone(), shown);
         }
         let mut stored: Vec<_> = orders.iter().collect();
-        stored.sort_by_key(|(name, stored)| (stored.version, *name));
+        stored.cold_sort_by_key(|(name, stored)| (stored.version, *name));
         view.orders = stored.into_iter().map(|(_, stored)| stored.order.clone()).collect();
         view
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::lb::{error_streak::Streak, failure_rate::Failures};
 use crate::map::views::Views;
+use crate::util::cold::CollectMap as _;
 use crate::util::sync::lock;
 
 /// The most targets that are remembered as seen. A program that has seen more may use any.
@@ -117,7 +118,7 @@ impl ProgramLoad {
     }
 
     pub(super) fn all(&self) -> BTreeMap<String, u64> {
-        self.counts.all().into_iter().map(|(target, count)| (target, count.open.load(SeqCst))).collect()
+        self.counts.all().into_iter().map(|(target, count)| (target, count.open.load(SeqCst))).collect_map()
     }
 
     /// Forgets a backend that has left the list, now or with its last request.

@@ -11,6 +11,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{Fleet, Inner};
 use crate::lb::{BackendView, HealthStatus};
+use crate::util::cold::ColdSort as _;
 use crate::util::{clock, human::is_mistyped_ip, sync::lock};
 
 const REFRESH: Duration = Duration::from_secs(30);
@@ -138,7 +139,9 @@ impl Names {
         let turn = |address: &SocketAddr| failed.get(&view.name)?.iter().position(|other| other == address);
         let previous = chosen.get(&view.name).copied();
         // Among equals the previous address stays, so that round-robin DNS causes no reloads.
-        allowed.sort_by_key(|address| (turn(address), !passed.contains(address), Some(*address) != previous));
+        allowed.cold_sort_by_key(|address| {
+            (turn(address), !passed.contains(address), Some(*address) != previous)
+        });
         match allowed.first() {
             Some(first) if Some(*first) != previous => _ = chosen.insert(view.name.clone(), *first),
             Some(_) => {}

@@ -10,7 +10,10 @@ use super::own_record::BalancerRecord;
 use super::peer_queries::{FLOOR, MARGINS, SERVERS};
 use crate::lb::steering::{BackendCounts, StateInPool, Taken, pools_of};
 use crate::lb::{BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
-use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, util::small_map::SmallMap};
+use crate::{
+    Cluster, DirectFault, Error, NodeId, NodeStatus,
+    util::{cold::ColdSort as _, small_map::SmallMap},
+};
 
 /// The wait for a live node, besides the round trips. A loaded machine must not cause a refusal.
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
@@ -315,7 +318,7 @@ fn with_gains(mut margin: PoolMargin, gained: &SmallMap<&str, usize>) -> PoolMar
 }
 
 fn tightest(mut all: Vec<PoolMargin>) -> Vec<PoolMargin> {
-    all.sort_by_key(|it| (it.crosses_floor, it.is_last, it.floor, std::cmp::Reverse(it.remaining)));
-    let by_pool: BTreeMap<_, _> = all.into_iter().map(|margin| (margin.pool.clone(), margin)).collect();
+    all.cold_sort_by_key(|it| (it.crosses_floor, it.is_last, it.floor, std::cmp::Reverse(it.remaining)));
+    let by_pool: SmallMap<_, _> = all.into_iter().map(|margin| (margin.pool.clone(), margin)).collect();
     by_pool.into_values().collect()
 }

@@ -15,7 +15,14 @@ use super::{Fleet, gate::Exclusion};
 use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
-use crate::{Cluster, NodeInfo, Options, SyncableState, Value, types::built_in::BuiltIn, util::clock};
+use crate::{
+    Cluster, NodeInfo, Options, SyncableState, Value,
+    types::built_in::BuiltIn,
+    util::{
+        clock,
+        cold::{ColdSort as _, CollectMap as _},
+    },
+};
 
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_MIN: Duration = Duration::from_secs(5);
@@ -157,9 +164,9 @@ impl Fleet {
                 steering.pools.values().any(|pool| pool.unlisted != BackendCounts::default());
         });
         let mut unused = Vec::from_iter(self.unused());
-        unused.sort_by_key(|(_, unused)| unused.cause);
+        unused.cold_sort_by_key(|(_, unused)| unused.cause);
         own.omits_failing = unused.get(UNUSED_MAX).is_some_and(|(_, it)| it.cause == UnusedCause::Failing);
-        own.unused = unused.into_iter().take(UNUSED_MAX).collect();
+        own.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
         own.kept = self.kept(&own);
         own
     }
@@ -199,7 +206,7 @@ impl Fleet {
             }
         }
         all.retain(|(_, unused)| !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending);
-        all.into_iter().collect()
+        all.into_iter().collect_map()
     }
 
     fn kept(&self, own: &BalancerRecord) -> BTreeSet<String> {

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::Inner;
 use crate::lb::{drain::EarlierLoad, steering::Steering};
 use crate::types::error::OneLine;
+use crate::util::cold::CollectMap as _;
 use crate::util::{clock, files, sync::lock};
 use crate::wire::decoder;
 
@@ -139,7 +140,7 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
 
 /// Sums up the answers, and forgets the sockets whose processes are gone.
 fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
-    let mut sum: EarlierLoad = drained.iter().map(|name| (name.to_string(), 0)).collect();
+    let mut sum: EarlierLoad = drained.iter().map(|name| (name.to_string(), 0)).collect_map();
     let question = Question { format: FORMAT, drained };
     for socket in std::mem::take(sockets) {
         let open = match ask(&socket, &question) {

@@ -10,6 +10,7 @@ use crate::lb::live_nodes::{Live, LiveNode};
 use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
 use crate::map::views::Views;
+use crate::util::cold::ColdSort as _;
 use crate::util::sync::{DeferredLogs, guarded};
 
 /// The health rules, with the counts needed for failing open.
@@ -72,7 +73,7 @@ impl Judge {
         let known: Vec<_> = deciding.iter().filter(|opinion| is_known(opinion)).cloned().collect();
         let stands = |past: &&Opinion| is_known(past) && !known.iter().any(|now| contradicts(now, past));
         let mut past: Vec<_> = past.iter().filter(&is_meant).filter(stands).cloned().collect();
-        past.sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
+        past.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
         let missing =
             if known.is_empty() { past.len() } else { self.rules.checkers.saturating_sub(known.len()) };
         deciding.extend(past.into_iter().take(missing));
@@ -222,7 +223,7 @@ impl ViewRule for Judge {
         }
         let mut opinions = present;
         opinions.extend(deciding.iter().filter(|opinion| opinion.is_past).cloned());
-        opinions.sort_by(|a, b| a.node.cmp(&b.node));
+        opinions.cold_sort_by(|a, b| a.node.cmp(&b.node));
         if opinions.is_empty() {
             return None;
         }

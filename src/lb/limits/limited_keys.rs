@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::rate::Allowance;
 use crate::driver::Driver;
 use crate::lb::registers::decode;
-use crate::{Cluster, NodeId, Options, Value, types::built_in::BuiltIn};
+use crate::{Cluster, NodeId, Options, Value, types::built_in::BuiltIn, util::cold::ColdSort as _};
 
 const KEY: &str = "keys";
 const PER_NODE_MAX: usize = 32;
@@ -40,7 +40,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
     if keys.is_empty() {
         return;
     }
-    keys.sort_unstable_by(|a, b| b.cmp(a));
+    keys.cold_sort_by(|a, b| b.cmp(a));
     let keys = keys
         .iter()
         .take(PER_NODE_MAX)
@@ -63,7 +63,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             let (sum, nodes) = all.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());
-            nodes.sort();
+            nodes.cold_sort();
             nodes.dedup(); // a node's keeper and its escrow may both list a key
         }
     });
@@ -71,7 +71,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         .into_iter()
         .map(|((key, limit), (denied, nodes))| Limited { key, limit, denied, nodes })
         .collect();
-    all.sort_by_key(|limited| Reverse(limited.denied));
+    all.cold_sort_by_key(|limited| Reverse(limited.denied));
     all.truncate(LISTED_MAX);
     all
 }

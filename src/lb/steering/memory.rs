@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Steered, Steering, member::Orders};
 use crate::lb::{live_nodes::Moment, table::Changes};
+use crate::util::cold::CollectMap as _;
 use crate::wire::decoder;
 
 const FORMAT: u32 = 1;
@@ -49,7 +50,7 @@ impl Steering {
         Some(Memory {
             format: FORMAT,
             frozen: self.frozen,
-            obeyed: obeyed.map(|(name, member)| (name.to_string(), member.obeyed.clone())).collect(),
+            obeyed: obeyed.map(|(name, member)| (name.to_string(), member.obeyed.clone())).collect_map(),
             sizes: BTreeMap::new(),
         })
     }

@@ -40,7 +40,7 @@ use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
 use super::{HealthStatus, IpNetwork, registers::TableWrite};
 use crate::map::views::Views;
-use crate::{StateChange, StateType, types::built_in::BuiltIn};
+use crate::{StateChange, StateType, types::built_in::BuiltIn, util::cold::ColdSort as _};
 
 /// The backends in a balancer's own configuration, by pool and name.
 pub(crate) type Pools = BTreeMap<String, BTreeMap<String, PoolMember>>;
@@ -283,7 +283,7 @@ impl Steering {
         for name in &names {
             self.recount(name);
         }
-        names.sort_by_cached_key(|name| self.members.get(name).map(|member| member.ordered_at()));
+        names.cold_sort_by_cached_key(|name| self.members.get(name).map(|member| member.ordered_at()));
         for name in &names {
             self.revise(name, now, changes);
         }

@@ -7,6 +7,7 @@ use std::{ops::Range, time::Duration};
 use crate::NodeId;
 use crate::proto::records::path::RecordPath;
 use crate::proto::{Context, EntryKey, Now, Protocol, Ranges, Store, Time};
+use crate::util::cold::ColdSort as _;
 use crate::util::small_map::SmallMap;
 use crate::wire::{DotList, Dots, Packet, kind, limits};
 
@@ -119,7 +120,7 @@ impl Gossip {
         // Oldest first, so that busy sources cannot starve the others.
         let aged = self.news.iter().filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE);
         let mut aged: Vec<_> = aged.map(|(key, entry)| (entry.since, key)).collect();
-        aged.sort_unstable();
+        aged.cold_sort();
         for (_, key) in aged {
             let (state_type, source, epoch) = key;
             let ranges = store.ranges(state_type, source, *epoch).last(RANGES_MAX);

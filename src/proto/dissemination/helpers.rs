@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::{Batch, Handoff, Route};
 use crate::NodeId;
 use crate::proto::{Context, Members, Now, Time};
+use crate::util::cold::ColdSort as _;
 use crate::wire::Span;
 
 /// How long a peer counts as needing help. It says so again whenever it probes a path, at least every 40 s.
@@ -56,7 +57,7 @@ pub(super) fn route_through_helpers(
             routes.push(route);
             continue;
         }
-        helpers.sort_by_key(|helper| *helper == batch.origin); // an older origin takes nothing back
+        helpers.cold_sort_by_key(|helper| *helper == batch.origin); // an older origin takes nothing back
         for helper in helpers.into_iter().take(1 + usize::from(batch.urgent)) {
             let detour = Route { to: helper, span: route.span.clone(), leaf: false };
             if !routes.contains(&detour) {

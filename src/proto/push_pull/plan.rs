@@ -11,7 +11,7 @@ use crate::proto::{Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::cold::CollectMap as _};
 
 /// About a hundred signed records, none of which the receiver merges before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
@@ -305,7 +305,7 @@ fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
 fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holdings> {
     let held = by_type(store, &wants.held);
     let mut held: BTreeMap<_, _> =
-        held.into_iter().map(|(of, dots)| (of, Holdings { dots, sums: BlockSums::new() })).collect();
+        held.into_iter().map(|(of, dots)| (of, Holdings { dots, sums: BlockSums::new() })).collect_map();
     for sent in &wants.sums {
         if let Some(of) = store.kept_type(&sent.state_type) {
             let sums = &mut held.entry(of).or_default().sums;

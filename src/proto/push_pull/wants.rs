@@ -9,7 +9,7 @@ use crate::proto::records::expiry_guesses::ExpiryGuesses;
 use crate::proto::unknown_roots::UnknownRoots;
 use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::BlockSums};
 use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::cold::ColdSort as _};
 
 /// The most vector entries per frame, each up to about 250 bytes plus its ranges.
 const ENTRIES_PER_FRAME: usize = 512;
@@ -165,7 +165,7 @@ impl Exchange {
         let mut sums = Vec::new();
         let mut entries = 0;
         let mut ranges = 0;
-        compared.sort_by_key(|of| !of.is_per_node());
+        compared.cold_sort_by_key(|of| !of.is_per_node());
         for of in std::mem::take(compared) {
             let holdings = store.holdings(&of);
             let more: usize = holdings.dots.values().map(Ranges::len).sum();

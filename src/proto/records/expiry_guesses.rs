@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::{Effect, EntryKey, Now, Protocol, Store, SyncState, Time, Vector, time::millis};
 use crate::wire::{Proof, RecordBatch, WireRecord, codec};
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, util::cold::CollectMap as _};
 
 /// The most guesses per type; further records expire by the wall clock. Each may leave a gap in a vector entry, which
 /// has room for 32,768.
@@ -69,7 +69,7 @@ impl ExpiryGuesses {
     pub(in crate::proto) fn dots(&self, of: &StateType) -> Vector {
         let dots = |records: &BTreeMap<u64, WireRecord>| records.keys().copied().collect();
         let of_type = self.saved.iter().filter(|((guessed, ..), _)| guessed == of);
-        of_type.map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records))).collect()
+        of_type.map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records))).collect_map()
     }
 
     /// Forgets the guesses that a synced peer covers. It has sent their records, or they are bygone.

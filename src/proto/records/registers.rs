@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::proto::store::{ProviderBatch, StoredWrite, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
-use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState};
+use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState, util::cold::CollectMap as _};
 
 /// A member, as the tables of load balancers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -269,5 +269,5 @@ fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, Strin
         .flat_map(|of| core.store.of_source(of, id))
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
         .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
-        .collect()
+        .collect_map()
 }

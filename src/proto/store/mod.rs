@@ -54,7 +54,10 @@ pub(crate) use self::{
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, RoleRules};
 use crate::wire::{Dots, Signed, TypeName, limits};
-use crate::{NodeId, StateChange, StateType, SyncableState, Value, util::small_map::SmallMap};
+use crate::{
+    NodeId, StateChange, StateType, SyncableState, Value,
+    util::{cold::CollectMap as _, small_map::SmallMap},
+};
 
 /// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are added.
 const ENTRIES_MAX: usize = 65_536;
@@ -313,7 +316,7 @@ impl Store {
     /// The number of live records of each type that has any.
     pub(crate) fn amounts(&self) -> BTreeMap<StateType, usize> {
         let counted = self.tables.iter().map(|(state_type, table)| (state_type.clone(), table.live()));
-        counted.filter(|(_, live)| *live > 0).collect()
+        counted.filter(|(_, live)| *live > 0).collect_map()
     }
 
     /// A page of live records with their epochs, and the start of the next. Overwriting a key keeps its slot.

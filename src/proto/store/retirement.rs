@@ -7,13 +7,13 @@
 //! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write, and a node that retired
 //! an entry too early learns it again from its peers. All decide by the same dates, or their digests would differ.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
 
 use super::{ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary};
 use crate::proto::{Now, time::millis};
 use crate::wire::{Dots, Packet, SpentDates, kind, limits};
-use crate::{NodeId, StateType, SyncableState};
+use crate::{NodeId, StateType, SyncableState, util::cold::ColdSort as _};
 
 /// The shortest wait. A node that goes away must be missed well before it ends.
 const WAIT_MIN: Duration = Duration::from_secs(30);
@@ -132,8 +132,9 @@ impl Store {
         let empty = self.tables.iter().filter(|(of, table)| {
             table.is_empty() && !table.is_first_hand() && !StateType::BUILT_IN.contains(of)
         });
-        let empty: BTreeSet<_> =
+        let mut empty: Vec<_> =
             empty.map(|(of, table)| (table.summaries().map(|entry| entry.epoch).max(), of.clone())).collect();
+        empty.cold_sort();
         for (_, of) in empty.into_iter().take(excess) {
             if let Some(table) = self.tables.remove(&of) {
                 let all: Vec<_> =

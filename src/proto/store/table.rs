@@ -25,6 +25,7 @@ use super::slots::{Fate, RecordHead, Slots, Stored};
 use super::{Taken, dots::DotIndex, index::Index};
 use crate::NodeId;
 use crate::proto::{Time, store::ranges::Ranges};
+use crate::util::cold::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
 /// The keys of a batch that decide whether its stored records are prefetched.
@@ -389,7 +390,9 @@ impl RecordTable {
 
     pub(super) fn sums(&self) -> BlockSums {
         let entries = self.entries.iter().filter(|entry| entry.dots.len() > 0);
-        entries.map(|entry| ((entry.source.clone(), entry.epoch), entry.dots.sums().collect())).collect()
+        entries
+            .map(|entry| ((entry.source.clone(), entry.epoch), entry.dots.sums().collect_map()))
+            .collect_map()
     }
 
     /// A source's records in all epochs.

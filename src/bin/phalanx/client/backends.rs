@@ -1,5 +1,6 @@
 //! Formats the list of backends, and one backend in detail.
 
+use phalanx::for_command::cold::ColdSort as _;
 use phalanx::lb::{Backend, BackendState, external::UnusedCause};
 use serde_json::{Number, json};
 
@@ -71,7 +72,7 @@ fn remarks_on_ready(all: &[BackendRow]) -> Vec<String> {
 
 /// Puts the worst state first.
 pub(super) fn sort(all: &mut [&BackendRow]) {
-    all.sort_by_cached_key(|one| worst_first(&one.state.to_string(), &one.name));
+    all.cold_sort_by_cached_key(|one| worst_first(&one.state.to_string(), &one.name));
 }
 
 pub(super) fn matches(one: &BackendRow, filter: &str) -> bool {

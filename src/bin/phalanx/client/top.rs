@@ -8,6 +8,7 @@ use std::{
 };
 
 use phalanx::for_command::BuiltIn;
+use phalanx::for_command::cold::ColdSort as _;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::{sync::mpsc, time::interval};
@@ -194,7 +195,7 @@ async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Fail
         let (items, _) =
             agent.ask(&Request::Get { state_type: row.state_type.clone(), key: None, limit }).await?;
         let mut items: Vec<RecordRow> = typed_items(items)?;
-        items.sort_by_cached_key(|record| (clean(&record.key), clean(&record.source_node)));
+        items.cold_sort_by_cached_key(|record| (clean(&record.key), clean(&record.source_node)));
         all.push(TypeRecords { row, items });
     }
     Ok(all)
@@ -333,7 +334,7 @@ impl Picture {
             let size = all.len();
             all.retain(|one| backends::matches(one, &self.filter));
             backends::sort(&mut all);
-            all.sort_by_key(|one| one.is_ready());
+            all.cold_sort_by_key(|one| one.is_ready());
             let name =
                 if pool.is_empty() { "without a pool".into() } else { format!("pool {}", clean(pool)) };
             if !all.is_empty() {
@@ -345,7 +346,7 @@ impl Picture {
             }
         }
         // Pools that lack a backend come first, and named ones before the rest.
-        groups.sort_by_key(|(_, rank, _)| *rank);
+        groups.cold_sort_by_key(|(_, rank, _)| *rank);
         let all: Vec<_> = groups.iter().flat_map(|(.., all)| all.iter().copied()).collect();
         let mut rows = indented(backends::rows(&all, BackendRow::condition, columns, colours));
         let mut lines = vec![if all.is_empty() {
@@ -448,7 +449,7 @@ fn zones(members: &[MemberPart]) -> String {
 /// The member table, worst status first, so that healthy nodes are the first to be cut.
 fn nodes(members: &[MemberPart], room: usize, colours: bool) -> Vec<String> {
     let mut members: Vec<_> = members.iter().collect();
-    members.sort_by_cached_key(|one| worst_first(&one.status, &one.node_id));
+    members.cold_sort_by_cached_key(|one| worst_first(&one.status, &one.node_id));
     let heads = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
     let cells = members.iter().map(|one| {
         let [node, status, rest @ ..] = member(one);

@@ -15,7 +15,10 @@ use crate::{
         selection::{AddressOrigin, KnownServer},
     },
     lb::Fleet,
-    util::shown::{self, bare},
+    util::{
+        cold::ColdSort as _,
+        shown::{self, bare},
+    },
 };
 
 /// The pools from which a roll takes its backends.
@@ -61,7 +64,7 @@ impl TurnEndpoints {
         let mut found = Self::default();
         let mut servers = servers.to_vec();
         // Listed servers come first, because they decide on the hosts of the others.
-        servers.sort_by_key(|known| known.origin);
+        servers.cold_sort_by_key(|known| known.origin);
         let is_guarded = servers.iter().any(|known| scope.has(known) && scope.is_listed(known));
         let mut ranked = Vec::new();
         let mut listed_hosts = BTreeSet::new();
@@ -86,7 +89,7 @@ impl TurnEndpoints {
             }
             ranked.push((!scope.has(known), known.origin, endpoint));
         }
-        ranked.sort();
+        ranked.cold_sort();
         if ranked.first().is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool) {
             let mut seen = BTreeSet::new();
             found.accepted = ranked.into_iter().map(|(.., endpoint)| endpoint).collect();

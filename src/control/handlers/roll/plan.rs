@@ -14,7 +14,10 @@ use crate::{
         messages::refusal::Refusal,
     },
     lb::PoolServer,
-    util::shown::{bare, listed},
+    util::{
+        cold::ColdSort as _,
+        shown::{bare, listed},
+    },
 };
 
 /// The turns in their order.
@@ -32,7 +35,7 @@ pub(super) async fn turns(
     let of_pool = pool.map(|pool| survey.selectors_of(pool)).transpose()?;
     if selectors.is_empty() {
         selectors.extend(of_pool.into_iter().flatten());
-        selectors.sort_by_cached_key(|selector| numbered(selector));
+        selectors.cold_sort_by_cached_key(|selector| numbered(selector));
     }
     if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
         return Err(
@@ -64,7 +67,7 @@ pub(super) async fn turns(
             can_force: false,
         });
     }
-    turns.sort_by_key(|found| match found.turn.standing {
+    turns.cold_sort_by_key(|found| match found.turn.standing {
         TurnStanding::Skipped { .. } => 0,
         TurnStanding::Inherited => 1,
         TurnStanding::Down => 2,

@@ -11,7 +11,7 @@ use crate::{
     driver::{discovery::routes::is_local, running::Running},
     net::reachability,
     proto::Protocol,
-    util::{clock, debug_log, small_map::SmallMap},
+    util::{clock, cold::ColdSort as _, debug_log, small_map::SmallMap},
     wire::limits,
 };
 
@@ -77,7 +77,7 @@ impl SeedDialler {
         let strangers = self.strangers(run, &addresses);
         let (mut failed, untried): (Vec<_>, Vec<_>) =
             strangers.iter().partition(|at| self.tried.contains_key(at));
-        failed.sort_by_key(|address| self.tried.get(address));
+        failed.cold_sort_by_key(|address| self.tried.get(address));
         let mut outcome = SeedOutcome::Known;
         if !untried.is_empty() {
             run.step(|protocol, _| protocol.search_seed(self.number));
@@ -189,7 +189,7 @@ impl SeedDialler {
     }
 
     fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
-        let listed: BTreeSet<_> = addresses.iter().collect();
+        let listed: BTreeSet<_> = addresses.iter().copied().collect();
         self.own.clear();
         self.met.retain(|at, (node, epoch)| listed.contains(at) && present_epoch(run, node) == Some(*epoch));
         if self.tried.len() > listed.len() + ABSENT_MAX {

@@ -18,6 +18,7 @@ use super::{
     target,
 };
 use crate::util::clock;
+use crate::util::cold::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
 /// The hosts of a service that are looked up at once.
@@ -82,7 +83,10 @@ fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
     if ips.is_empty() {
         return Err(absent(format!("{name:?} has no address")));
     }
-    Ok(DnsAnswer { found: ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0)).collect(), v4_fault: None })
+    Ok(DnsAnswer {
+        found: ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0)).collect_map(),
+        v4_fault: None,
+    })
 }
 
 /// A host's IPv4 addresses, or else its IPv6 addresses.

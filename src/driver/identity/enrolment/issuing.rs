@@ -25,7 +25,7 @@ use crate::{
     net::enrolment::port::IssuerPort,
     proto::Protocol,
     types::{error::OneLine, roles::FleetRoles},
-    util::{clock, log_backoff::Faults, sync::lock},
+    util::{clock, cold::ColdSort as _, log_backoff::Faults, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -213,7 +213,7 @@ impl Issuing {
         let mut others: Vec<_> =
             members.filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised()).collect();
         // Those that have run longest are the likeliest to be there at the client's next start.
-        others.sort_by_key(|member| member.epoch);
+        others.cold_sort_by_key(|member| member.epoch);
         [run.advertised()].into_iter().chain(others.iter().take(SEEDS).map(|member| member.address)).collect()
     }
 }

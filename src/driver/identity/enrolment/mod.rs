@@ -44,7 +44,7 @@ use crate::{
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{backoff, clock, shown::listed, sync::lock},
+    util::{backoff, clock, cold::ColdSort as _, shown::listed, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -245,7 +245,7 @@ impl Driver {
         let mut members: Vec<_> = self.read(Protocol::nodes).unwrap_or_default().into_values().collect();
         // To a node that is shut out, all members look dead.
         members.retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
-        members.sort_by_key(|member| member.status != NodeStatus::Alive);
+        members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
         let tagged = members.into_iter().filter_map(|mut member| member.tags.remove(TAG)).take(TAGGED_MAX);
         let own = self.identity().and_then(|identity| identity.issuer()).map(|issuer| issuer.address);
         let old = lock(&self.enrolment.contacts).clone();
@@ -300,7 +300,7 @@ fn jittered(pause: Duration) -> Duration {
 
 /// The error for a round in which no issuer gave a certificate. The most telling reason comes first.
 fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
-    misses.sort_by_key(|(_, miss)| match miss {
+    misses.cold_sort_by_key(|(_, miss)| match miss {
         Miss::Unusable(_) => 0,
         Miss::Refused(_) | Miss::Revoked(_) => 1,
         Miss::Lost(_) => 2,

@@ -29,7 +29,7 @@ use crate::{
     },
     net::enrolment::client::{Miss, Round, ask_all},
     types::error::OneLine,
-    util::{backoff, clock, log_backoff::Repeats, sync::lock},
+    util::{backoff, clock, cold::ColdSort as _, log_backoff::Repeats, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -220,7 +220,7 @@ impl Driver {
 
     /// Takes the certificate of the issuer that lasts longest. Returns `false` if no answer can be used.
     fn take_best_renewal(&self, round: &mut Round) -> bool {
-        round.granted.sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
+        round.granted.cold_sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
         for (address, answer) in &round.granted {
             match self.take_renewal(answer) {
                 Ok(()) => return true,

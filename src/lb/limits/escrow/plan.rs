@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use super::message::{NodeNumber, Portion, Position, Urgency};
 use super::terms::{BucketTerms, SLACK, covers};
+use crate::util::cold::ColdSort as _;
 
 /// The rate that a node gets for each unit of its demand, while there is enough for all.
 const HEADROOM: f64 = 1.5;
@@ -70,7 +71,7 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
     let demand: f64 = active.iter().map(|part| part.position.demand).sum();
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
     // The order is otherwise fixed: room that followed the latest request would always be behind a client that rotates.
-    active.sort_by_key(|Part { node, position, .. }| {
+    active.cold_sort_by_key(|Part { node, position, .. }| {
         (position.urgency != Urgency::Waiting, !is_busy(position), *node)
     });
     let mut room = whole;
@@ -98,7 +99,7 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
 
 /// Covers the open leases, and deals out the free ones whole, to the most urgent nodes first.
 fn divide_leases(active: &mut [&mut Part], whole: f64, size: f64) {
-    active.sort_by_key(|part| (Reverse(part.position.urgency), part.node));
+    active.cold_sort_by_key(|part| (Reverse(part.position.urgency), part.node));
     let open: f64 = active.iter().map(|part| part.position.floor).sum();
     let mut free = (whole * size - open + SLACK).floor().max(0.0);
     let mut takers = active.iter().filter(|part| part.position.demand > 0.0).count();

@@ -22,8 +22,10 @@ use crate::lb::{Change, ChangeStream};
 use crate::util::shown;
 use crate::util::sync::{read, write};
 use crate::{
-    Cluster, Error, StateType, Subscription, SyncableState, Value, lb::record_check,
-    types::built_in::BuiltIn, util::small_map::SmallMap,
+    Cluster, Error, StateType, Subscription, SyncableState, Value,
+    lb::record_check,
+    types::built_in::BuiltIn,
+    util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
 /// The type of the rules' records.
@@ -202,7 +204,7 @@ impl Index {
         let start = key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase();
         let candidates = self.by_prefix.iter().filter_map(|(len, prefixes)| prefixes.get(start.get(..*len)?));
         let mut rules: Vec<_> = candidates.flatten().filter(|(_, it)| it.pattern.matches(&split)).collect();
-        rules.sort_by_key(|(name, it)| (Reverse(it.specificity), *name));
+        rules.cold_sort_by_key(|(name, it)| (Reverse(it.specificity), *name));
         rules.into_iter().map(|(name, it)| (Arc::clone(name), Arc::clone(&it.rule))).collect()
     }
 }

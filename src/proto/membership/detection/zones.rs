@@ -6,6 +6,7 @@ use std::ops::Range;
 use crate::NodeId;
 use crate::proto::membership::{links::connections::MIX, table::members};
 use crate::proto::{Context, Member, Members, RingPlace};
+use crate::util::cold::ColdSort as _;
 use crate::wire::path::FAR;
 use crate::wire::{Accusation, Solicit, Span};
 
@@ -66,7 +67,7 @@ impl Context {
         let others = self.members.ring()[part].iter().map(|place| place.node_id.clone());
         let mut others: Vec<_> = others.filter(|other| other != id).collect();
         self.io.rng.shuffle(&mut others);
-        others.sort_by_key(|id| self.members.get(id).map(|member| (member.status, !member.linked)));
+        others.cold_sort_by_key(|id| self.members.get(id).map(|member| (member.status, !member.linked)));
         others.truncate(count);
         others
     }

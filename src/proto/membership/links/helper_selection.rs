@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use super::{indirect_paths::distinct, overlay};
 use crate::NodeId;
 use crate::proto::{Context, Members, RingPlace, membership::Swim};
+use crate::util::cold::ColdSort as _;
 
 /// The most members asked when no helper is known. Most may be in this node's own site, and of no use.
 const SEARCH_MAX: usize = 12;
@@ -37,7 +38,7 @@ impl Swim {
         // A hub is in another zone, or at least farther away than the members of this node's site.
         let my_zone = &cx.members.me().body.zone;
         let mut rest: Vec<_> = cx.members.others().filter(|(_, member)| member.can_relay()).collect();
-        rest.sort_by_key(|(_, m)| (m.body.zone == *my_zone, Reverse(m.rtt().map(|rtt| rtt.least))));
+        rest.cold_sort_by_key(|(_, m)| (m.body.zone == *my_zone, Reverse(m.rtt().map(|rtt| rtt.least))));
         let rest = rest.into_iter().map(|(id, _)| id).filter(|other| *other != id);
         let known = known.iter().filter(|other| *other != id);
         if self.indirect.helpers_of(&cx.members, id).next().is_some() {
@@ -92,7 +93,7 @@ fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
         .filter(|zone| zone[0].zone != place.zone && zone.iter().any(|at| cx.members.can_relay(&at.node_id)));
     let mut partners: Vec<_> = zones.flat_map(|zone| overlay::around(zone, place.hash, 2)).collect();
     partners.retain(|at| cx.members.get(&at.node_id).is_some_and(|m| !m.linked && !m.indirect));
-    partners.sort_by_key(|at| at.zone == cx.members.me().body.zone);
+    partners.cold_sort_by_key(|at| at.zone == cx.members.me().body.zone);
     let partners = distinct(partners.into_iter().map(|at| &at.node_id), DIALLED_MAX);
     cx.members.put_ring(ring);
     partners

@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::proto::membership::table::rate_limit::RateLimit;
 use crate::proto::{Context, Member, Members, Now, Protocol, RingPlace, Time};
 use crate::wire::kind;
-use crate::{NodeId, NodeInfo, NodeStatus, util::small_map::SmallMap};
+use crate::{
+    NodeId, NodeInfo, NodeStatus,
+    util::{cold::ColdSort as _, small_map::SmallMap},
+};
 
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path that has returned is
 /// found within a minute.
@@ -70,7 +73,7 @@ impl IndirectPaths {
     /// Puts a helper that has missed a hand-off last, so that further hand-offs do not wait for it too.
     pub(in crate::proto) fn demote_helper(&mut self, id: &NodeId) {
         for path in self.paths.values_mut() {
-            path.helpers.sort_by_key(|helper| helper == id);
+            path.helpers.cold_sort_by_key(|helper| helper == id);
         }
     }
 
@@ -297,7 +300,7 @@ fn follow_ups(cx: &Context, id: &NodeId, lacks_path: impl Fn(&Member) -> bool) -
             && !member.is_heard_within(cx.config.ping_interval, cx.now.time)
     };
     let mut quiet: Vec<_> = cx.members.others().filter(|(_, member)| is_quiet(member)).collect();
-    quiet.sort_by_key(|(_, member)| member.heard);
+    quiet.cold_sort_by_key(|(_, member)| member.heard);
     let unheard = quiet.partition_point(|(_, member)| member.heard.is_none());
     let count = unheard.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);
     quiet.into_iter().take(count).map(|(id, _)| id.clone()).collect()

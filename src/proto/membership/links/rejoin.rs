@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 use crate::proto::membership::Swim;
 use crate::proto::{Context, Member, Members, Output, PathReports, Protocol, RingPlace, Timer};
 use crate::wire::CloseCode;
-use crate::{NodeId, NodeStatus};
+use crate::{NodeId, NodeStatus, util::cold::ColdSort as _};
 
 /// Roughly the time that a process needs to restart.
 const FIRST: Duration = Duration::from_millis(50);
@@ -157,7 +157,7 @@ fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
     let (live, mut gone): (Vec<_>, Vec<_>) =
         cx.members.iter().map(|(_, member)| member).partition(|member| member.is_live());
     let mut taken: BTreeSet<_> = live.iter().map(|member| member.body.address).collect();
-    gone.sort_by_key(|member| Reverse(member.since));
+    gone.cold_sort_by_key(|member| Reverse(member.since));
     let mut absent = Vec::new();
     for member in gone {
         let is_last_at_address = taken.insert(member.body.address);

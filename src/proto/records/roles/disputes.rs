@@ -17,7 +17,9 @@ use crate::proto::{
 };
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
 use crate::{
-    Error, NodeId, NodeStatus, ReviewedOrder, StateType, types::built_in::BuiltIn, util::small_map::SmallMap,
+    Error, NodeId, NodeStatus, ReviewedOrder, StateType,
+    types::built_in::BuiltIn,
+    util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
 /// The bytes of refused orders kept of one peer, some 5,000 orders. The rest has its turn once those are settled.
@@ -45,7 +47,7 @@ pub(in crate::proto) struct RefusedOrders {
 impl RefusedOrders {
     pub(in crate::proto) fn add(&mut self, store: &Store, batch: &RecordBatch, refused: &[u64], now: Now) {
         let of = StateType::from(&batch.state_type);
-        let refused = refused.iter().collect::<BTreeSet<_>>();
+        let refused = refused.iter().copied().collect::<BTreeSet<_>>();
         let records =
             batch.records.iter().filter(|record| !of.is_per_node() && refused.contains(&record.seq));
         for record in records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins) {
@@ -207,7 +209,7 @@ impl Disputes {
     pub(super) fn listed(&self) -> Vec<ReviewedOrder> {
         let mut open: Vec<_> =
             self.open.iter().map(|(hash, it)| (hash, &it.batch, &it.batch.records[0])).collect();
-        open.sort_by_key(|(_, batch, record)| (record.deleted, &batch.state_type, &record.key));
+        open.cold_sort_by_key(|(_, batch, record)| (record.deleted, &batch.state_type, &record.key));
         let open = open.into_iter().take(LISTED_MAX);
         open.map(|(hash, batch, record)| reviewed(batch, record, self.holders(hash))).collect()
     }

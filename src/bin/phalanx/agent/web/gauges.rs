@@ -5,6 +5,7 @@
 
 use std::fmt::{Display, Write as _};
 
+use phalanx::for_command::cold::ColdSort as _;
 use phalanx::for_command::gauges::{self, FleetGauge, SERIES_MAX};
 use phalanx::lb::BalancerCondition;
 
@@ -35,7 +36,7 @@ pub(super) fn render(service: &Service) -> String {
 
 fn write_unused(page: &mut GaugePage, service: &Service) {
     let mut all = service.fleet.unused_backends(&service.cluster);
-    all.sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
+    all.cold_sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
     let causes: Vec<_> = all.iter().map(|(.., unused)| unused.cause.to_string()).collect();
     let samples = all.iter().zip(&causes).map(|((node, name, _), cause)| {
         ([("agent", node.as_str()), ("backend", name.as_str()), ("cause", cause.as_str())], 1)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use phalanx::for_command::cold::ColdSort as _;
 use phalanx::lb::DrainAnswer;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -70,7 +71,7 @@ fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backend
         *turn += 1;
         ranked.push((class, *turn, backend));
     }
-    ranked.sort_by_key(|(class, turn, _)| (*class, *turn));
+    ranked.cold_sort_by_key(|(class, turn, _)| (*class, *turn));
     ranked.into_iter().map(|(.., backend)| backend).collect()
 }
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::cold::ColdSort as _;
 use tokio::time::sleep;
 
 use super::{Runner, TICK, commands, steps::RENEWAL};
@@ -38,7 +39,7 @@ impl Runner {
             return Ok(());
         }
         let failing = self.failing(&working, ready).await?;
-        turns.sort_by_key(|turn| match turn.standing {
+        turns.cold_sort_by_key(|turn| match turn.standing {
             TurnStanding::Working if failing.contains(&turn.backend) => 1,
             TurnStanding::Working => 2,
             _ => 0,

@@ -9,7 +9,7 @@ use crate::{
         },
         messages::refusal::Refusal,
     },
-    util::shown::listed,
+    util::{cold::ColdSort as _, shown::listed},
 };
 
 /// The most earlier backends that the client checks again after a turn, so that a roll's commands grow only in step with
@@ -84,7 +84,7 @@ impl ClaimedRoll {
                 && survey.foreign_order(&turn.found.servers).is_none()
         };
         let mut earlier: Vec<_> = self.turns.values_mut().filter(is_earlier).collect();
-        earlier.sort_by_key(|turn| turn.checked_at);
+        earlier.cold_sort_by_key(|turn| turn.checked_at);
         let mut turns = Vec::new();
         for turn in earlier.into_iter().take(most) {
             turn.checked_at = self.begun;

@@ -7,6 +7,7 @@ use hashbrown::HashTable;
 use crate::lb::limits::keeper::bucket::{BucketBudget, BucketTable, LocalBucket};
 use crate::lb::limits::keeper::message::BucketName;
 use crate::lb::limits::{charge::shortened, rate::Allowance};
+use crate::util::cold::ColdSort as _;
 
 /// The time after its last denial for which a key counts as limited, in seconds.
 const LIMITED_FOR: f64 = 5.0;
@@ -72,7 +73,7 @@ impl DeniedKeys {
         let report = self.0.iter().map(|of| (of.count, Arc::clone(&of.key), of.name.limit)).collect();
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
-            listed.sort_by_key(|denials| Reverse((denials.count, denials.name)));
+            listed.cold_sort_by_key(|denials| Reverse((denials.count, denials.name)));
             // The less denied half makes room, since an unlisted key may be denied more.
             for denials in listed.into_iter().take(LIMITED_MAX / 2) {
                 self.insert(denials);

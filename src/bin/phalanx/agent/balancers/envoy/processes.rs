@@ -2,6 +2,8 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
+use phalanx::for_command::cold::ColdSort as _;
+
 use crate::agent::balancers::{
     process::HostProcess,
     sockets::{connections_of, descriptors},
@@ -39,7 +41,7 @@ impl EnvoyProcesses {
                 own.push(process);
             }
         }
-        own.sort();
+        own.cold_sort();
         *self = if !own.is_empty() {
             Self::Seen(own)
         } else if has_hidden {

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::cold::ColdSort as _;
 use phalanx::for_command::files::FileStamp;
 
 use super::report::{AdminState, Row, ServerId};
@@ -218,7 +219,7 @@ fn files_at(path: &Path) -> Vec<PathBuf> {
     let Ok(dir) = fs::read_dir(path) else { return vec![path.into()] };
     let mut files: Vec<_> = dir.flatten().map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|it| it == "cfg"));
-    files.sort();
+    files.cold_sort();
     files
 }
 

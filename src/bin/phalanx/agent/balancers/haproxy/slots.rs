@@ -10,6 +10,8 @@ use std::{
     net::SocketAddr,
 };
 
+use phalanx::for_command::cold::ColdSort as _;
+
 use super::{
     files::Notes,
     report::{AdminState, Row, RuntimeState, ServerId, Traffic},
@@ -137,7 +139,7 @@ impl SpareServers {
                 .collect();
             let usable = slots.iter().filter(|slot| slot.is_usable()).count();
             // An entry that only the floor keeps gives way to a replacement.
-            wanted.sort_by_key(|target| target.is_leaving);
+            wanted.cold_sort_by_key(|target| target.is_leaving);
             wanted.truncate(wanted.partition_point(|target| !target.is_leaving).max(usable));
             let homes = self.homes(pool, &slots, &wanted, targets);
             release_for_exchange(&mut slots, &homes);
@@ -169,7 +171,7 @@ impl SpareServers {
         let mut vacant: Vec<_> = (0..slots.len()).filter(|at| is_vacant(&table[*at])).collect();
         // A backend stays where it is. The others get unused slots first, which have no connection left.
         let stays = |at: usize| slots[at].tenant.as_ref().is_some_and(|name| missing.contains(name));
-        vacant.sort_by_key(|at| (!stays(*at), !slots[*at].is_free(), !table[*at].is_empty()));
+        vacant.cold_sort_by_key(|at| (!stays(*at), !slots[*at].is_free(), !table[*at].is_empty()));
         for at in vacant {
             let tenant = slots[at].tenant.as_ref().and_then(|name| missing.get(name));
             let Some(name) = tenant.or(missing.first()).copied() else { break };
@@ -197,7 +199,7 @@ impl SpareServers {
         for target in wanted {
             let mut own = held.remove(&Some(target.name.clone())).unwrap_or_default();
             // Slots that still serve come first, and among them those with the right address.
-            own.sort_by_key(|at| (slots[*at].given.is_none(), !slots[*at].fits(target)));
+            own.cold_sort_by_key(|at| (slots[*at].given.is_none(), !slots[*at].fits(target)));
             // A move would end a state that was set by hand, and gains nothing for a backend that is out.
             if let Some(&current) = own.first()
                 && slots[current].is_taken_out()

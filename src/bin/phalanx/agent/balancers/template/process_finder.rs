@@ -10,6 +10,8 @@ use std::{
     path::PathBuf,
 };
 
+use phalanx::for_command::cold::ColdSort as _;
+
 use super::{TemplateSettings, nginx};
 use crate::agent::balancers::{
     mounts::{self, MountedFile},
@@ -136,7 +138,7 @@ impl Finder {
 
     fn search(&mut self) {
         self.found = self.namesakes();
-        self.found.sort();
+        self.found.cold_sort();
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();
             let is_own = |process: &HostProcess| {

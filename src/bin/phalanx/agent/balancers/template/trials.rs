@@ -7,6 +7,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
+use phalanx::for_command::cold::ColdSort as _;
 use phalanx::lb::BackendState;
 
 use super::{Program, source::addresses_between};
@@ -59,7 +60,7 @@ impl Program {
                 });
             }
         }
-        targets.sort_by(|a, b| a.name.cmp(&b.name));
+        targets.cold_sort_by(|a, b| a.name.cmp(&b.name));
         self.rendered(&targets).ok().flatten()
     }
 
