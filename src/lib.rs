@@ -225,7 +225,7 @@ pub mod for_command {
     #[cfg(feature = "authority")]
     pub use crate::driver::identity::enrolment::settings_of_issuer;
     pub use crate::types::built_in::BuiltIn;
-    pub use crate::util::{backoff, cold, files, human::duration, shown, utc};
+    pub use crate::util::{backoff, cold, files, human::duration, shown, task, utc};
     #[cfg(feature = "agent")]
     pub use crate::{driver::discovery::srv::records as dns, lb::fleet::Names};
 

@@ -41,7 +41,7 @@ use crate::{
     },
     net::Transport,
     proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
-    util::{clock, small_map::SmallMap, step_lock::StepLock, sync::lock},
+    util::{clock, small_map::SmallMap, step_lock::StepLock, sync::lock, task::boxed},
 };
 
 #[cfg(feature = "metrics")]
@@ -147,7 +147,7 @@ impl Running {
 
     /// Spawns a task that is aborted when the run ends.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        let handle = self.runtime.spawn(task).abort_handle();
+        let handle = self.runtime.spawn(boxed(task)).abort_handle();
         match &mut *lock(&self.tasks) {
             Some(tasks) => {
                 tasks.retain(|task| !task.is_finished());

@@ -16,7 +16,7 @@ use crate::{
     Error,
     config::Seed,
     driver::{Driver, Synced, discovery::seeds},
-    util::sync::lock,
+    util::{sync::lock, task::boxed},
 };
 
 impl Driver {
@@ -73,7 +73,7 @@ impl Driver {
         let of_node = driver.and_then(Self::run).map(|run| run.runtime.clone());
         async move {
             if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
-                let mut timer = AbortOnDrop(runtime.spawn(async move { sleep(limit).await }));
+                let mut timer = AbortOnDrop(runtime.spawn(boxed(async move { sleep(limit).await })));
                 if (&mut timer.0).await.is_ok() {
                     return;
                 }

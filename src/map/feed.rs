@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::driver::{Core, Driver, TableInput, Threads, core_clock};
 use crate::util::clock;
-use crate::{Error, StateChange, StateStream, StateType};
+use crate::{Error, StateChange, StateStream, StateType, util::task::boxed};
 
 /// Capacity of the change queues into a follower and out of a table. A joining node gets records faster than a table
 /// applies them, and a death may change all views at once. A queued change costs about 300 bytes.
@@ -179,7 +179,7 @@ impl Feed {
         on_thread: impl FnOnce() + Send + 'static,
     ) -> Result<(), Error> {
         if let Some(runtime) = &link.paused {
-            drop(runtime.spawn(self.serve_as_task()));
+            drop(runtime.spawn(boxed(self.serve_as_task())));
             return Ok(());
         }
         let spawned = link.threads.run(name, move || {

@@ -26,15 +26,15 @@ use tokio::{
 
 use crate::{
     net::{Shared, client_hello::HelloGate, far_dials::is_brief},
+    util::task::BoxedTask,
     wire::limits::HANDSHAKE,
 };
 
-type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Ended = Result<Result<Connection, ConnectionError>, Elapsed>;
 
 tokio::task_local! {
     /// While set, receives the future that quinn wants to spawn.
-    static INTERCEPTED: Cell<Option<Task>>;
+    static INTERCEPTED: Cell<Option<BoxedTask>>;
 }
 
 /// Completes an incoming handshake.
@@ -85,12 +85,15 @@ pub(super) fn connect(
 }
 
 /// Creates a connection and takes the future that drives it.
-fn intercept<R>(create: impl FnOnce() -> R) -> (R, Option<Task>) {
+fn intercept<R>(create: impl FnOnce() -> R) -> (R, Option<BoxedTask>) {
     INTERCEPTED.sync_scope(Cell::new(None), || (create(), INTERCEPTED.with(Cell::take)))
 }
 
 /// Awaits a handshake; on the blocking pool if its `driver` was intercepted.
-async fn complete(driver: Option<Task>, handshake: impl Future<Output = Ended> + Send + 'static) -> Ended {
+async fn complete(
+    driver: Option<BoxedTask>,
+    handshake: impl Future<Output = Ended> + Send + 'static,
+) -> Ended {
     let Some(driver) = driver else { return handshake.await };
     let (mut report, ended) = oneshot::channel();
     let handshake = Box::pin(async move {
@@ -107,7 +110,7 @@ async fn complete(driver: Option<Task>, handshake: impl Future<Output = Ended> +
 }
 
 /// Drives a connection: on the blocking pool during its handshake, then as an ordinary task.
-async fn drive(mut driver: Task, mut handshake: Task) {
+async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
     let woken = Arc::new(Woken::default());
     loop {
         let waker = Waker::from(Arc::clone(&woken));
@@ -145,7 +148,7 @@ impl Wake for Woken {
 pub(super) struct InterceptingRuntime;
 
 impl Runtime for InterceptingRuntime {
-    fn spawn(&self, task: Task) {
+    fn spawn(&self, task: BoxedTask) {
         let mut task = Some(task);
         let _ = INTERCEPTED.try_with(|slot| slot.set(task.take())); // usually not set
         if let Some(task) = task {

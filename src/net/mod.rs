@@ -99,6 +99,7 @@ use crate::{
         clock,
         log_backoff::{Faults, Repeats},
         sync::lock,
+        task::boxed,
     },
     wire::{CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits, path::PathReport},
 };
@@ -586,7 +587,7 @@ impl Shared {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(tasks) = lock(&self.tasks).as_mut() {
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(task, &self.runtime);
+            tasks.spawn_on(boxed(task), &self.runtime);
         }
     }
 

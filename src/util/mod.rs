@@ -17,6 +17,8 @@ pub mod shown;
 pub(crate) mod small_map;
 pub(crate) mod step_lock;
 pub(crate) mod sync;
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+pub mod task;
 #[cfg(any(feature = "cli", all(feature = "control", unix)))]
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
 pub mod utc;

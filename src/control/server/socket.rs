@@ -37,7 +37,7 @@ use crate::{
     },
     driver::for_operator,
     types::error::OneLine,
-    util::files,
+    util::{files, task::boxed},
 };
 
 const CLIENTS_MAX: usize = 64;
@@ -138,10 +138,10 @@ impl ControlSocket {
             let fault = match self.access_of(&stream).and_then(|access| Ok((access, room.take(access)?))) {
                 Ok((access, place)) => {
                     let service = service.clone();
-                    clients.spawn(async move {
+                    clients.spawn(boxed(async move {
                         let _ = serve_client(ControlClient::new(stream), access, &service).await; // the client is gone
                         drop(place);
-                    });
+                    }));
                     continue;
                 }
                 Err(fault) => fault,
@@ -155,7 +155,7 @@ impl ControlSocket {
                     "the control socket refused a client"
                 );
             }
-            clients.spawn(refuse(stream, fault));
+            clients.spawn(boxed(refuse(stream, fault)));
         }
         drop(self); // frees the path for a successor
         while clients.join_next().await.is_some() {}

@@ -34,6 +34,7 @@ use crate::{
         shown::one_line,
         small_map::SmallMap,
         sync::{discard, lock, read, write},
+        task::boxed,
     },
     wire::{
         direct::{Head, Outcome},
@@ -250,7 +251,7 @@ impl Channels {
         };
         // Paused time advances as soon as the test's runtime is idle, and would not wait for a thread.
         if let Some(runtime) = core_clock::paused() {
-            runtime.spawn(serve);
+            runtime.spawn(boxed(serve));
             return Ok(subscription(None));
         }
         let (built, result) = std::sync::mpsc::channel();
@@ -330,7 +331,7 @@ async fn serve(
             Some(result) = running.join_next() => note_panic(result, &mut faults, &panics),
             message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => match message {
                 Some(message) => {
-                    running.spawn(handle(Arc::clone(&handler), message));
+                    running.spawn(boxed(handle(Arc::clone(&handler), message)));
                 }
                 None => break,
             },

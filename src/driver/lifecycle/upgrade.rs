@@ -41,7 +41,7 @@ use crate::{
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{clock, files, shown::one_line},
+    util::{clock, files, shown::one_line, task::boxed},
 };
 
 const GREETING: &str = "phalanx upgrade 1";
@@ -417,7 +417,7 @@ impl Driver {
         };
         self.end(run.run_id);
         let driver = Arc::clone(self);
-        run.runtime.spawn(async move {
+        run.runtime.spawn(boxed(async move {
             if let Err(error) = driver.serve_until_asked(socket, Some(initial)).await {
                 tracing::error!(
                     target: "phalanx::driver::upgrade",
@@ -426,6 +426,6 @@ impl Driver {
                     "cannot resume after a failed hand-over; the node is stopped"
                 );
             }
-        });
+        }));
     }
 }

@@ -12,6 +12,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{Fleet, Inner};
 use crate::lb::{BackendView, HealthStatus};
 use crate::util::cold::ColdSort as _;
+use crate::util::task::boxed;
 use crate::util::{clock, human::is_mistyped_ip, sync::lock};
 
 const REFRESH: Duration = Duration::from_secs(30);
@@ -163,7 +164,7 @@ impl Names {
         if lookups.get(text).is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH) {
             let new = || Lookup { found: Vec::new(), begun: clock::monotonic(), has_ended: false };
             lookups.entry(text.into()).or_insert_with(new).begun = clock::monotonic();
-            tokio::spawn(self.clone().look_up(text.into()));
+            tokio::spawn(boxed(self.clone().look_up(text.into())));
         }
         lookups.get(text).filter(|lookup| lookup.has_ended).map(|lookup| lookup.found.clone())
     }

@@ -10,6 +10,7 @@ use crate::lb::pool::roster::{PoolRoster, RosterTerms};
 use crate::lb::pool::slot::{EndReporter, RequestEnd};
 use crate::lb::{Health, drain::Count, steering::Fact};
 use crate::util::sync::lock;
+use crate::util::task::boxed;
 
 /// The interval at which host names are looked at. A lookup is repeated far less often, but a check may have found that
 /// another address of the name works.
@@ -78,7 +79,7 @@ impl Fleet {
         let of_node = if resolver.task.is_none() { resolver.runtime.clone() } else { None };
         if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
             let resolving = resolve(Arc::downgrade(&self.0), Names::new(self));
-            resolver.task = Some(runtime.spawn(resolving).abort_handle());
+            resolver.task = Some(runtime.spawn(boxed(resolving)).abort_handle());
         }
     }
 }

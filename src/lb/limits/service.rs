@@ -26,7 +26,10 @@ use super::{clock::LimitClock, limited_keys};
 use crate::driver::{ANY_RECORD, Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
-use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine, wire::decoder};
+use crate::{
+    DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine, util::task::boxed,
+    wire::decoder,
+};
 
 /// The channel of loan requests. Their fields go by position, so another format takes another number.
 pub(super) const CHANNEL: &str = "phalanx.limits.1";
@@ -117,7 +120,7 @@ impl LimitService {
             job: None,
         }; // detaches on an early return
         if let Some(runtime) = core_clock::paused() {
-            runtime.spawn(worker.run()); // it ends with the service
+            runtime.spawn(boxed(worker.run())); // it ends with the service
             return Ok(service);
         }
         let work = move || match Builder::new_current_thread().enable_time().build() {

@@ -19,6 +19,7 @@ use hyper::{
     rt::Executor,
 };
 use hyper_util::rt::TokioIo;
+use phalanx::for_command::task::boxed;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::JoinSet,
@@ -63,7 +64,7 @@ struct Spawner(Weak<Mutex<JoinSet<()>>>);
 impl<F: Future + Send + 'static> Executor<F> for Spawner {
     fn execute(&self, work: F) {
         if let Some(tasks) = self.0.upgrade() {
-            lock(&tasks).spawn(async { _ = work.await }); // the response gets the connection's error too
+            lock(&tasks).spawn(boxed(async { _ = work.await })); // the response gets the connection's error too
         }
     }
 }

@@ -32,7 +32,7 @@ use std::{
 use phalanx::{
     Cluster, Config, Issuer, Started,
     control::{self as library, Control, ControlSocket, Reloaded},
-    for_command::Names,
+    for_command::{Names, task::boxed},
     lb::{Fleet, LimitRules},
 };
 use tokio::{
@@ -198,16 +198,16 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let service =
         Service { cluster: cluster.clone(), fleet: fleet.clone(), control: serving.service().clone(), ended };
     let mut services = JoinSet::new();
-    services.spawn(checks::run(fleet, names, settings.checks.clone(), service.ended.clone()));
-    services.spawn(balancers.run());
+    services.spawn(boxed(checks::run(fleet, names, settings.checks.clone(), service.ended.clone())));
+    services.spawn(boxed(balancers.run()));
     if let Some(stick_tables) = stick_tables {
-        services.spawn(stick_tables.run(service.ended.clone()));
+        services.spawn(boxed(stick_tables.run(service.ended.clone())));
     }
     for source in &settings.sources {
-        services.spawn(sources::run(service.clone(), source.clone()));
+        services.spawn(boxed(sources::run(service.clone(), source.clone())));
     }
     for site in sites {
-        services.spawn(site.serve(service.clone()));
+        services.spawn(boxed(site.serve(service.clone())));
     }
 
     let _keeper = limit_ports.as_ref().map(LimitPorts::limits); // outlasts the ports, so that the stop hands buckets over

@@ -9,6 +9,7 @@ use std::{
 
 use phalanx::for_command::BuiltIn;
 use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::task::boxed;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::{sync::mpsc, time::interval};
@@ -61,7 +62,7 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     }
     let mut picture = Picture { info, filter, ..Picture::default() };
     let (sender, mut answers) = mpsc::channel(1);
-    tokio::spawn(keep_asking(asked, sender));
+    tokio::spawn(boxed(keep_asking(asked, sender)));
     if let Some(first) = answers.recv().await {
         picture.update(first?);
         picture.first = usize::from(picture.backends.is_empty());

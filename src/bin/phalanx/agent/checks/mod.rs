@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::task::boxed;
 use phalanx::lb::{Backend, Change, Fleet};
 use rustix::process::{Resource, getrlimit};
 use tokio::{
@@ -252,7 +253,7 @@ impl Scheduler {
                 name: name.clone(),
                 task: task.clone(),
             };
-            let work = tokio::spawn(checker.run()).abort_handle();
+            let work = tokio::spawn(boxed(checker.run())).abort_handle();
             all.insert(name, Running { task, due, work });
         }
     }

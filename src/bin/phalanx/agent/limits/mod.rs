@@ -11,6 +11,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use phalanx::for_command::gauges::LimitMeter;
 use phalanx::{
     Cluster,
+    for_command::task::boxed,
     lb::{IpNetwork, LimitRules, Limits},
 };
 use tokio::{
@@ -126,10 +127,10 @@ impl LimitPorts {
             let cluster = cluster.clone();
             let limiter = Arc::clone(&limiter);
             let proxies = Arc::clone(&proxies);
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 let _ = cluster.wait_synced(RULES_WITHIN).await; // a node that is alone answers too
                 accept(&listener, dialect, &limiter, &proxies).await;
-            });
+            }));
         }
         Ok(tasks)
     }
@@ -147,7 +148,7 @@ async fn accept(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(dialect.serve(stream, Arc::clone(limiter), Arc::clone(proxies)));
+                    connections.spawn(boxed(dialect.serve(stream, Arc::clone(limiter), Arc::clone(proxies))));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a balancer's connection could not be accepted");

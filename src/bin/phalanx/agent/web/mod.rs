@@ -26,6 +26,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use phalanx::for_command::task::boxed;
 use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -120,10 +121,10 @@ impl Site {
                         .or_insert_with(|| Semaphore::new(CLIENTS_PER_HOST).into());
                     let Ok(share) = Arc::clone(room).try_acquire_owned() else { continue };
                     let client = Client { site: self.clone(), service: service.clone() };
-                    clients.spawn(async move {
+                    clients.spawn(boxed(async move {
                         client.serve(stream).await;
                         drop((place, share));
-                    });
+                    }));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a client could not be accepted");

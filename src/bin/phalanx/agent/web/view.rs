@@ -6,7 +6,7 @@ use futures_core::Stream as _;
 use hyper::{StatusCode, Uri, body::Bytes};
 use phalanx::{
     ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus, SyncableState,
-    lb::BackendState,
+    for_command::task::boxed, lb::BackendState,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -133,7 +133,7 @@ impl LiveView {
 /// Streams events until the page disconnects or the agent stops. Backends that match `words` are sent first.
 fn live(service: Service, words: Vec<String>, place: OwnedSemaphorePermit) -> mpsc::Receiver<Bytes> {
     let (pieces, content) = mpsc::channel(AHEAD);
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let stream = PageStream { pieces: pieces.clone(), changes: 0, left_out: 0 };
         tokio::select! {
             _ = stream.run(&service) => {}
@@ -142,7 +142,7 @@ fn live(service: Service, words: Vec<String>, place: OwnedSemaphorePermit) -> mp
             () = service.stopped() => {}
         }
         drop(place);
-    });
+    }));
     content
 }
 
