@@ -1,40 +1,28 @@
-//! The tower layer in a tonic server. Envoy's API brings tonic and a service for it, so this runs with Envoy's tests.
+//! The tower layer in a tonic server.
 
-use envoy_types::pb::envoy::service::ratelimit::v3::{
-    RateLimitRequest, RateLimitResponse,
-    rate_limit_service_client::RateLimitServiceClient,
-    rate_limit_service_server::{RateLimitService, RateLimitServiceServer},
-};
 use tonic::{
-    Code, Request, Response, Status,
-    transport::{Server, server::TcpIncoming},
+    Code, Request,
+    transport::{Endpoint, Server, server::TcpIncoming},
+};
+use tonic_health::{
+    pb::{HealthCheckRequest, health_client::HealthClient},
+    server::health_reporter,
 };
 
 use super::layer::two_a_day;
-
-struct EmptyAnswers;
-
-#[tonic::async_trait]
-impl RateLimitService for EmptyAnswers {
-    async fn should_rate_limit(
-        &self,
-        _: Request<RateLimitRequest>,
-    ) -> Result<Response<RateLimitResponse>, Status> {
-        Ok(Response::new(RateLimitResponse::default()))
-    }
-}
 
 #[tokio::test]
 async fn a_tonic_client_over_its_limit_gets_resource_exhausted() {
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let url = format!("http://{}", incoming.local_addr().unwrap());
     let server = Server::builder().layer(two_a_day());
-    tokio::spawn(server.serve_with_incoming(RateLimitServiceServer::new(EmptyAnswers), incoming));
-    let mut client = RateLimitServiceClient::connect(url).await.unwrap();
+    let (_reporter, health) = health_reporter();
+    tokio::spawn(server.serve_with_incoming(health, incoming));
+    let mut client = HealthClient::new(Endpoint::from_shared(url).unwrap().connect().await.unwrap());
     let mut call = async |user: &str| {
-        let mut request = Request::new(RateLimitRequest::default());
+        let mut request = Request::new(HealthCheckRequest::default());
         request.metadata_mut().insert("x-user", user.parse().unwrap());
-        client.should_rate_limit(request).await
+        client.check(request).await
     };
     for remaining in ["1", "0"] {
         assert_eq!(call("ann").await.unwrap().metadata().get("x-ratelimit-remaining").unwrap(), remaining);

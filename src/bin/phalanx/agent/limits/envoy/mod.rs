@@ -5,19 +5,10 @@
 //! denied.
 
 mod request;
+mod response;
 
 use std::{convert::Infallible, pin::Pin, sync::Arc, time::Duration};
 
-use envoy_types::pb::{
-    envoy::{
-        config::core::v3::HeaderValue,
-        service::ratelimit::v3::{
-            RateLimitResponse,
-            rate_limit_response::{Code, DescriptorStatus, RateLimit, rate_limit::Unit},
-        },
-    },
-    google::protobuf,
-};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use phalanx::lb::Rate;
@@ -28,7 +19,12 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use self::request::{RateLimitDescriptor, RateLimitRequest};
+use self::{
+    request::{RateLimitDescriptor, RateLimitRequest},
+    response::{
+        CurrentLimit, DescriptorStatus, LimitCode, LimitUnit, RateLimitResponse, ResponseHeader, WholeSeconds,
+    },
+};
 use super::{
     key,
     limiter::{KeyCheck, Limiter, Ruling},
@@ -44,14 +40,14 @@ const PING_EVERY: Duration = Duration::from_secs(60);
 
 const DAY: u64 = 86_400;
 /// The seconds in each unit. Overrides have an enum of their own, with the same numbers.
-const UNITS: [(Unit, u64); 7] = [
-    (Unit::Second, 1),
-    (Unit::Minute, 60),
-    (Unit::Hour, 3_600),
-    (Unit::Day, DAY),
-    (Unit::Week, 7 * DAY),
-    (Unit::Month, 30 * DAY),
-    (Unit::Year, 365 * DAY),
+const UNITS: [(LimitUnit, u64); 7] = [
+    (LimitUnit::Second, 1),
+    (LimitUnit::Minute, 60),
+    (LimitUnit::Hour, 3_600),
+    (LimitUnit::Day, DAY),
+    (LimitUnit::Week, 7 * DAY),
+    (LimitUnit::Month, 30 * DAY),
+    (LimitUnit::Year, 365 * DAY),
 ];
 
 /// Serves one connection of an Envoy.
@@ -149,41 +145,39 @@ fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCh
 fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
     let retry_after = rulings.iter().flatten().filter_map(Ruling::retry_after).max();
     RateLimitResponse {
-        overall_code: if retry_after.is_some() { Code::OverLimit } else { Code::Ok }.into(),
+        overall_code: if retry_after.is_some() { LimitCode::OverLimit } else { LimitCode::Ok }.into(),
         statuses: rulings.iter().map(Option::as_ref).map(status).collect(),
         response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
-        ..RateLimitResponse::default()
     }
 }
 
-fn retry_after_header(seconds: u64) -> HeaderValue {
-    HeaderValue { key: "retry-after".into(), value: seconds.to_string(), ..HeaderValue::default() }
+fn retry_after_header(seconds: u64) -> ResponseHeader {
+    ResponseHeader { key: "retry-after".into(), value: seconds.to_string() }
 }
 
 /// The result for one descriptor, from which Envoy makes its `X-RateLimit` headers.
 fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
-    let unlimited = DescriptorStatus { code: Code::Ok.into(), ..DescriptorStatus::default() };
-    let Some(ruling) = ruling else { return unlimited };
-    let code = if ruling.decision.is_allowed() { Code::Ok } else { Code::OverLimit };
+    let Some(ruling) = ruling else {
+        return DescriptorStatus { code: LimitCode::Ok.into(), ..DescriptorStatus::default() };
+    };
+    let code = if ruling.decision.is_allowed() { LimitCode::Ok } else { LimitCode::OverLimit };
     let (requests_per_unit, unit) = per_unit(ruling.rate);
     DescriptorStatus {
         code: code.into(),
-        current_limit: Some(RateLimit {
+        current_limit: Some(CurrentLimit {
             name: ruling.rule.to_string(),
             requests_per_unit,
             unit: unit.into(),
         }),
         limit_remaining: ruling.remaining().try_into().unwrap_or(u32::MAX),
-        duration_until_reset: Some(protobuf::Duration {
+        duration_until_reset: Some(WholeSeconds {
             seconds: i32::try_from(ruling.reset()).unwrap_or(i32::MAX).into(),
-            nanos: 0,
         }),
-        ..unlimited
     }
 }
 
 /// Expresses a rate in the shortest unit that covers its period: `20/10s` is 120 a minute.
-fn per_unit(rate: Rate) -> (u32, Unit) {
+fn per_unit(rate: Rate) -> (u32, LimitUnit) {
     let covering = UNITS.into_iter().find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
     let (unit, seconds) = covering.unwrap_or(UNITS[UNITS.len() - 1]);
     let count =

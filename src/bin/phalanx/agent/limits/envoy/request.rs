@@ -3,7 +3,6 @@
 //! Envoy copies clients' headers into these values unchecked. The generated type refuses any that is not UTF-8, and Envoy
 //! lets a request pass if its check fails, so one such byte would lift all limits.
 
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
 use prost::Message;
 
 #[derive(Message)]
@@ -34,4 +33,12 @@ pub(super) struct DescriptorEntry {
     pub(super) key: String,
     #[prost(bytes = "vec", tag = "2")]
     pub(super) value: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Message)]
+pub(super) struct RateLimitOverride {
+    #[prost(uint32, tag = "1")]
+    pub(super) requests_per_unit: u32,
+    #[prost(int32, tag = "2")]
+    pub(super) unit: i32,
 }
