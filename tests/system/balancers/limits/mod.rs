@@ -2,10 +2,10 @@
 
 mod comparison;
 mod envoy;
-mod envoy_tonic;
 mod haproxy;
 mod layer;
 mod manual;
+mod tonic_layer;
 
 use self::manual::Kind;
 use crate::support::balancers::{
