@@ -176,21 +176,6 @@ async fn a_node_joins_when_its_seed_comes_up_later() {
 }
 
 #[tokio::test]
-async fn the_first_node_of_a_cluster_is_synced_and_one_without_its_seeds_is_not() {
-    let authority = authority();
-    let first = started(node(&authority, "a", &[])).await;
-    assert_eq!(first.wait_synced(SOON).await.unwrap().peers, 0);
-    let mut alone = node(&authority, "b", &[]);
-    alone.seeds = vec!["127.0.0.1:1".into()];
-    let alone = started(alone).await;
-    let error = alone.wait_synced(Duration::from_millis(50)).await.unwrap_err().to_string();
-    assert!(error.contains("the first sync with peers did not happen within 50ms"), "{error}");
-    assert!(error.ends_with("the first node of a cluster may go on without"), "{error}");
-    assert_eq!(alone.join(&[first.local_node().address.to_string()]).await.unwrap(), 1);
-    assert_eq!(alone.wait_synced(SOON).await.unwrap().peers, 1);
-}
-
-#[tokio::test]
 async fn all_see_a_leave_and_a_restart_has_a_new_epoch() {
     let authority = authority();
     let fleet = fleet(&authority, 3).await;
@@ -510,5 +495,20 @@ mod slow {
         fleet[0].stop().await.unwrap();
         let stopped = fleet[0].broadcast_many_flushed(all, Duration::from_secs(1)).await;
         assert!(matches!(stopped, Err(Error::NotRunning)));
+    }
+
+    #[tokio::test]
+    async fn the_first_node_of_a_cluster_is_synced_and_one_without_its_seeds_is_not() {
+        let authority = authority();
+        let first = started(node(&authority, "a", &[])).await;
+        assert_eq!(first.wait_synced(SOON).await.unwrap().peers, 0);
+        let mut alone = node(&authority, "b", &[]);
+        alone.seeds = vec!["127.0.0.1:1".into()];
+        let alone = started(alone).await;
+        let error = alone.wait_synced(Duration::from_millis(50)).await.unwrap_err().to_string();
+        assert!(error.contains("the first sync with peers did not happen within 50ms"), "{error}");
+        assert!(error.ends_with("the first node of a cluster may go on without"), "{error}");
+        assert_eq!(alone.join(&[first.local_node().address.to_string()]).await.unwrap(), 1);
+        assert_eq!(alone.wait_synced(SOON).await.unwrap().peers, 1);
     }
 }

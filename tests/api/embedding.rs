@@ -149,26 +149,6 @@ async fn a_process_learns_of_its_hand_over_however_many_events_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_while_all_peers_are_down_ends_ready_to_serve() {
-    for has_left in [true, false] {
-        let site = Site::new().await;
-        site.drain("web-2");
-        let old = site.serve().await;
-        let Site { operator, config, dir, .. } = site;
-        if has_left {
-            operator.cluster.stop().await.unwrap();
-        }
-        drop(operator);
-        until("it is alone", || old.cluster.cluster_size() == 1).await;
-        let new = Program::start(&config, &dir).await;
-        new.pool.wait_ready(LIMIT).await.unwrap();
-        assert_eq!(new.cluster.wait_synced(LIMIT).await.unwrap().peers, 0);
-        assert!(new.fleet.is_synced() && new.pick("web-1").is_some() && new.pick("web-2").is_none());
-        assert_eq!(new.fleet.is_current(), has_left, "a lost peer may have changed something");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saved_state_serves_when_no_peer_answers_if_it_was_whole() {
     let mut site = Site::new().await;
     site.drain("web-2");
@@ -189,19 +169,6 @@ async fn saved_state_serves_when_no_peer_answers_if_it_was_whole() {
         program.cluster.stop().await.unwrap();
     }
     assert!(!partial.fleet.is_synced());
-}
-
-#[test]
-fn a_node_whose_runtime_stands_still_is_not_current() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let site = runtime.block_on(Site::new());
-    let is_current = || site.operator.fleet.is_current();
-    runtime.block_on(until("it is current", is_current));
-    let wait = Wait::begin();
-    while is_current() {
-        wait.block("it notices that nothing runs it");
-    }
-    runtime.block_on(until("it is current again", is_current));
 }
 
 #[cfg(feature = "control")]
@@ -232,4 +199,41 @@ async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
     until("the removal arrives", || weights.all().is_empty()).await;
     ask(r#"{"command":"drain","backend":"web-1"}"#).await;
     until("the order arrives", || orders.all().len() == 1).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_node_whose_runtime_stands_still_is_not_current() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let site = runtime.block_on(Site::new());
+        let is_current = || site.operator.fleet.is_current();
+        runtime.block_on(until("it is current", is_current));
+        let wait = Wait::begin();
+        while is_current() {
+            wait.block("it notices that nothing runs it");
+        }
+        runtime.block_on(until("it is current again", is_current));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_upgrade_while_all_peers_are_down_ends_ready_to_serve() {
+        for has_left in [true, false] {
+            let site = Site::new().await;
+            site.drain("web-2");
+            let old = site.serve().await;
+            let Site { operator, config, dir, .. } = site;
+            if has_left {
+                operator.cluster.stop().await.unwrap();
+            }
+            drop(operator);
+            until("it is alone", || old.cluster.cluster_size() == 1).await;
+            let new = Program::start(&config, &dir).await;
+            new.pool.wait_ready(LIMIT).await.unwrap();
+            assert_eq!(new.cluster.wait_synced(LIMIT).await.unwrap().peers, 0);
+            assert!(new.fleet.is_synced() && new.pick("web-1").is_some() && new.pick("web-2").is_none());
+            assert_eq!(new.fleet.is_current(), has_left, "a lost peer may have changed something");
+        }
+    }
 }

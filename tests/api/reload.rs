@@ -115,49 +115,6 @@ async fn where_a_list_is_required_a_node_does_not_start_without_one() {
     still_serves(&cluster, &ours, "good").await;
 }
 
-#[tokio::test]
-async fn a_peers_certificate_that_ends_closes_its_connection_unless_it_is_renewed_before() {
-    let ours = authority();
-    let fleet = fleet_of(&ours, 2, calm).await;
-    let now = clock();
-    let end = now + Duration::from_secs(8);
-    let short = |name: &str| {
-        let validity = Validity::between(now - Duration::from_secs(60), end);
-        calm(config(ours.issue_for(&id(name), validity).unwrap(), &[&fleet[0]]))
-    };
-    let (ends, renews) = (started(short("ends")).await, started(short("renews")).await);
-    let all = ["n0", "n1", "ends", "renews"];
-    let nodes = [&fleet[0], &fleet[1], &ends, &renews];
-    until("all see all", || nodes.iter().all(|node| node.cluster_size() == all.len())).await;
-    until("all are connected", || {
-        fleet.iter().all(|node| connected(node, "ends") && connected(node, "renews"))
-    })
-    .await;
-    let seen = fleet[0].all_nodes();
-    let certificate = |name: &str| seen[&id(name)].certificate_end.unwrap();
-    assert!(end.duration_since(certificate("ends")).unwrap() < Duration::from_secs(1), "in whole seconds");
-    assert_eq!(seen[&id("ends")].days_left(now), Some(0));
-    let own_days = seen[&id("n0")].days_left(now).unwrap();
-    assert!((80..90).contains(&own_days), "this node's own: up to a tenth less than 90, by chance");
-    let logs: Vec<_> = fleet.iter().map(Log::of).collect();
-    let own = Log::of(&ends);
-    ends.broadcast("routes", "x", "y").unwrap();
-    until("it arrived", || fleet.iter().all(|node| text(node, &"routes".into(), "x").is_some())).await;
-    renews.reload_identity(ours.issue(&id("renews")).unwrap()).unwrap();
-    until("its end is near", || clock() >= end).await;
-    until("it is out", || fleet.iter().all(|node| !connected(node, "ends"))).await;
-    let why = fleet[0].explain(&id("ends")).unwrap().last_close.unwrap();
-    assert_eq!(why.name, "no-longer-trusted", "{}", why.reason);
-    until("it says so itself", || own.told(EventKind::IdentityExpiring, "ends") >= 1).await;
-    assert!(ends.is_running() && text(&ends, &"routes".into(), "x").is_some(), "it keeps what it knew");
-    assert_eq!(ends.stats().identity.days_left, Some(-1));
-    until("it is taken for dead", || fleet.iter().all(|node| !node.is_alive(&id("ends")))).await;
-    assert!(fleet.iter().all(|node| node.is_alive(&id("renews"))));
-    assert!(undisturbed(&logs, &["n0", "n1", "renews"]), "who renewed in time was never doubted");
-    ends.reload_identity(ours.issue(&id("ends")).unwrap()).unwrap();
-    until("it is back", || fleet.iter().all(|node| node.is_alive(&id("ends")))).await;
-}
-
 fn clock() -> SystemTime {
     #[expect(clippy::disallowed_methods, reason = "a certificate's time is the time of people")]
     SystemTime::now()
@@ -253,5 +210,51 @@ mod slow {
         until("it has the list", || taken(&late) == 1).await;
         assert_eq!(late.join(&[lost_node.local_node().address.to_string()]).await.unwrap(), 0);
         still_serves(&rest[0], &ours, "good").await;
+    }
+
+    #[tokio::test]
+    async fn a_peers_certificate_that_ends_closes_its_connection_unless_it_is_renewed_before() {
+        let ours = authority();
+        let fleet = fleet_of(&ours, 2, calm).await;
+        let now = clock();
+        let end = now + Duration::from_secs(8);
+        let short = |name: &str| {
+            let validity = Validity::between(now - Duration::from_secs(60), end);
+            calm(config(ours.issue_for(&id(name), validity).unwrap(), &[&fleet[0]]))
+        };
+        let (ends, renews) = (started(short("ends")).await, started(short("renews")).await);
+        let all = ["n0", "n1", "ends", "renews"];
+        let nodes = [&fleet[0], &fleet[1], &ends, &renews];
+        until("all see all", || nodes.iter().all(|node| node.cluster_size() == all.len())).await;
+        until("all are connected", || {
+            fleet.iter().all(|node| connected(node, "ends") && connected(node, "renews"))
+        })
+        .await;
+        let seen = fleet[0].all_nodes();
+        let certificate = |name: &str| seen[&id(name)].certificate_end.unwrap();
+        assert!(
+            end.duration_since(certificate("ends")).unwrap() < Duration::from_secs(1),
+            "in whole seconds"
+        );
+        assert_eq!(seen[&id("ends")].days_left(now), Some(0));
+        let own_days = seen[&id("n0")].days_left(now).unwrap();
+        assert!((80..90).contains(&own_days), "this node's own: up to a tenth less than 90, by chance");
+        let logs: Vec<_> = fleet.iter().map(Log::of).collect();
+        let own = Log::of(&ends);
+        ends.broadcast("routes", "x", "y").unwrap();
+        until("it arrived", || fleet.iter().all(|node| text(node, &"routes".into(), "x").is_some())).await;
+        renews.reload_identity(ours.issue(&id("renews")).unwrap()).unwrap();
+        until("its end is near", || clock() >= end).await;
+        until("it is out", || fleet.iter().all(|node| !connected(node, "ends"))).await;
+        let why = fleet[0].explain(&id("ends")).unwrap().last_close.unwrap();
+        assert_eq!(why.name, "no-longer-trusted", "{}", why.reason);
+        until("it says so itself", || own.told(EventKind::IdentityExpiring, "ends") >= 1).await;
+        assert!(ends.is_running() && text(&ends, &"routes".into(), "x").is_some(), "it keeps what it knew");
+        assert_eq!(ends.stats().identity.days_left, Some(-1));
+        until("it is taken for dead", || fleet.iter().all(|node| !node.is_alive(&id("ends")))).await;
+        assert!(fleet.iter().all(|node| node.is_alive(&id("renews"))));
+        assert!(undisturbed(&logs, &["n0", "n1", "renews"]), "who renewed in time was never doubted");
+        ends.reload_identity(ours.issue(&id("ends")).unwrap()).unwrap();
+        until("it is back", || fleet.iter().all(|node| node.is_alive(&id("ends")))).await;
     }
 }

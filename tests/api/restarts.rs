@@ -44,15 +44,19 @@ async fn is_in_sync(cluster: &Cluster) -> bool {
     !matches!(cluster.wait_synced(Duration::ZERO).await, Err(Error::Timeout { .. }))
 }
 
-#[tokio::test]
-async fn a_node_whose_seeds_do_not_answer_never_takes_itself_for_the_first() {
-    let authority = authority();
-    let silent = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let mut config = node(&authority, "lb-1", &[]);
-    config.seeds = vec![silent.local_addr().unwrap().to_string()];
-    let alone = started(config).await;
-    // Longer than a first node waits, by its own count.
-    let first = started(node(&authority, "lb-2", &[])).await;
-    first.wait_synced(SOON).await.unwrap();
-    assert!(!is_in_sync(&alone).await);
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_whose_seeds_do_not_answer_never_takes_itself_for_the_first() {
+        let authority = authority();
+        let silent = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let mut config = node(&authority, "lb-1", &[]);
+        config.seeds = vec![silent.local_addr().unwrap().to_string()];
+        let alone = started(config).await;
+        // Longer than a first node waits, by its own count.
+        let first = started(node(&authority, "lb-2", &[])).await;
+        first.wait_synced(SOON).await.unwrap();
+        assert!(!is_in_sync(&alone).await);
+    }
 }

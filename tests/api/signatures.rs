@@ -92,31 +92,6 @@ async fn a_node_that_trusts_only_the_new_root_takes_what_was_written_under_the_o
     assert!(is_clean(&late) && is_clean(other));
 }
 
-#[tokio::test]
-async fn what_a_node_wrote_before_its_restart_survives_a_root_rotation() {
-    let mut ours = authority();
-    let old = ["n0", "n1"].map(|name| ours.issue(&id(name)).unwrap());
-    let other = started(signing(config(old[1].clone(), &[]))).await;
-    let writer = started(signing(config(old[0].clone(), &[&other]))).await;
-    for number in 0..100 {
-        writer.broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
-    }
-    until("both have all", || other.states(&routes()).len() == 100).await;
-    writer.stop().await.unwrap();
-    ours.begin_rotation().unwrap();
-    other.reload_identity(ours.renew(&id("n1")).unwrap()).unwrap();
-    let writer = started(signing(config(ours.renew(&id("n0")).unwrap(), &[&other]))).await;
-    until("all are signed again", || other.stats().gossip.counters.records_renewed == 100).await;
-    for identity in &old {
-        ours.revoke(identity).unwrap();
-    }
-    ours.finish_rotation(&Shown::default()).unwrap();
-    writer.stop().await.unwrap();
-    let late = started(signing(node(&ours, "late", &[&other]))).await;
-    until("the joiner has all", || late.states(&routes()).len() == 100).await;
-    assert!(is_clean(&late) && is_clean(&other));
-}
-
 mod slow {
     use super::*;
 
@@ -154,5 +129,30 @@ mod slow {
         assert!(text(&late, &routes(), "k3").is_none());
         assert!(fleet.iter().chain([&late]).all(is_clean));
         assert!(logs.iter().all(|log| log.kinds().iter().all(|kind| *kind != EventKind::RecordForged)));
+    }
+
+    #[tokio::test]
+    async fn what_a_node_wrote_before_its_restart_survives_a_root_rotation() {
+        let mut ours = authority();
+        let old = ["n0", "n1"].map(|name| ours.issue(&id(name)).unwrap());
+        let other = started(signing(config(old[1].clone(), &[]))).await;
+        let writer = started(signing(config(old[0].clone(), &[&other]))).await;
+        for number in 0..100 {
+            writer.broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
+        }
+        until("both have all", || other.states(&routes()).len() == 100).await;
+        writer.stop().await.unwrap();
+        ours.begin_rotation().unwrap();
+        other.reload_identity(ours.renew(&id("n1")).unwrap()).unwrap();
+        let writer = started(signing(config(ours.renew(&id("n0")).unwrap(), &[&other]))).await;
+        until("all are signed again", || other.stats().gossip.counters.records_renewed == 100).await;
+        for identity in &old {
+            ours.revoke(identity).unwrap();
+        }
+        ours.finish_rotation(&Shown::default()).unwrap();
+        writer.stop().await.unwrap();
+        let late = started(signing(node(&ours, "late", &[&other]))).await;
+        until("the joiner has all", || late.states(&routes()).len() == 100).await;
+        assert!(is_clean(&late) && is_clean(&other));
     }
 }

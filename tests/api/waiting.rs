@@ -51,40 +51,6 @@ async fn without_a_node_nobody_waits_before_the_start_nor_after_the_stop() {
 }
 
 #[tokio::test]
-async fn a_limit_of_zero_is_answered_with_what_is_known() {
-    let authority = authority();
-    let fleet = fleet(&authority, 3).await;
-    fleet[0].wait_synced(SOON).await.unwrap();
-    assert!(fleet[0].wait_synced(Duration::ZERO).await.is_ok(), "it is synced already");
-    let mut lost = node(&authority, "lost", &[]);
-    lost.seeds = vec!["127.0.0.1:1".into()];
-    let lost = started(lost).await;
-    let late = lost.wait_synced(Duration::ZERO).await.unwrap_err();
-    assert!(matches!(&late, Error::Timeout { limit, .. } if limit.is_zero()), "{late}");
-
-    let spread = fleet[0].broadcast_confirmed("routes", "x", &1, Duration::ZERO).await.unwrap();
-    assert!(spread.reached.contains(&id("n0")));
-    assert_eq!(&spread.reached | &spread.missing, fleet[0].alive_nodes(), "each is in one of the two");
-    assert!(fleet[0].get(&"routes".into(), "x").is_some(), "it was written all the same");
-    let alone = lost.broadcast_confirmed("routes", "x", &1, Duration::ZERO).await.unwrap();
-    assert!(alone.reached.is_empty() && alone.missing.iter().eq([&id("lost")]), "it may not be alone");
-
-    let drains: Vec<_> = fleet.iter().map(|node| Drains::attach(node).unwrap()).collect();
-    let wait = async || drains[0].wait_drained("b7", Duration::ZERO).await;
-    let late = wait().await.unwrap_err().to_string();
-    assert!(late.contains("within 0ns; no order is in force; start one"), "{late}");
-    drains[0].start("b7", Drain::new("web", "alice", "")).unwrap();
-    let late = wait().await.unwrap_err().to_string();
-    assert!(late.contains("waiting for n0, n1, n2"), "{late}");
-    until("all know", || drains.iter().all(|table| !table.is_active("b7"))).await;
-    for table in &drains {
-        table.complete("b7").unwrap();
-    }
-    until("all are done", || drains[0].status("b7").waiting_for.is_empty()).await;
-    assert!(wait().await.is_ok(), "it is drained already");
-}
-
-#[tokio::test]
 async fn the_longest_limit_is_no_mistake() {
     let authority = authority();
     let fleet = fleet(&authority, 2).await;
@@ -179,4 +145,42 @@ async fn a_record_with_zero_ttl_is_delivered_and_expires_everywhere() {
     until("the next one arrives", || fleet[1].get(&of, "y").is_some()).await;
     until("it has ended", || fleet.iter().all(|node| node.get(&of, "x").is_none())).await;
     assert!(fleet.iter().all(|node| node.get(&of, "y").is_some()));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_limit_of_zero_is_answered_with_what_is_known() {
+        let authority = authority();
+        let fleet = fleet(&authority, 3).await;
+        fleet[0].wait_synced(SOON).await.unwrap();
+        assert!(fleet[0].wait_synced(Duration::ZERO).await.is_ok(), "it is synced already");
+        let mut lost = node(&authority, "lost", &[]);
+        lost.seeds = vec!["127.0.0.1:1".into()];
+        let lost = started(lost).await;
+        let late = lost.wait_synced(Duration::ZERO).await.unwrap_err();
+        assert!(matches!(&late, Error::Timeout { limit, .. } if limit.is_zero()), "{late}");
+
+        let spread = fleet[0].broadcast_confirmed("routes", "x", &1, Duration::ZERO).await.unwrap();
+        assert!(spread.reached.contains(&id("n0")));
+        assert_eq!(&spread.reached | &spread.missing, fleet[0].alive_nodes(), "each is in one of the two");
+        assert!(fleet[0].get(&"routes".into(), "x").is_some(), "it was written all the same");
+        let alone = lost.broadcast_confirmed("routes", "x", &1, Duration::ZERO).await.unwrap();
+        assert!(alone.reached.is_empty() && alone.missing.iter().eq([&id("lost")]), "it may not be alone");
+
+        let drains: Vec<_> = fleet.iter().map(|node| Drains::attach(node).unwrap()).collect();
+        let wait = async || drains[0].wait_drained("b7", Duration::ZERO).await;
+        let late = wait().await.unwrap_err().to_string();
+        assert!(late.contains("within 0ns; no order is in force; start one"), "{late}");
+        drains[0].start("b7", Drain::new("web", "alice", "")).unwrap();
+        let late = wait().await.unwrap_err().to_string();
+        assert!(late.contains("waiting for n0, n1, n2"), "{late}");
+        until("all know", || drains.iter().all(|table| !table.is_active("b7"))).await;
+        for table in &drains {
+            table.complete("b7").unwrap();
+        }
+        until("all are done", || drains[0].status("b7").waiting_for.is_empty()).await;
+        assert!(wait().await.is_ok(), "it is drained already");
+    }
 }

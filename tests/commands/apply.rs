@@ -86,40 +86,6 @@ async fn an_export_restores_the_list_and_applying_it_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_mistake_names_its_line_and_changes_nothing() {
-    let desk = Desk::new();
-    let agent = alone(&desk, "").await;
-    let pools = format!("pools = {:?}", (0..17).map(|n| n.to_string()).collect::<Vec<_>>());
-    for (wrong, line, says) in [
-        (file([2], "wieght = 1"), 8, "unknown field `wieght`"),
-        (file([2], "weight = -1"), 8, "a whole number"),
-        (file([2], "zone = fra"), 8, "quoted"),
-        (file([2], "labels = { 'a b' = 'c' }"), 8, "label name"),
-        (file([2], "labels.a = \"b\\n\""), 8, "control characters"),
-        (file([2], "pool = 'web '"), 8, "white space"),
-        (file([2], "pool = 'web,api'"), 8, "pools = ["),
-        (file([2], &pools), 8, "at most 16 pools"),
-        (file([2], "").replace(":80", ""), 7, "use ip:port"),
-        (file([1], ""), 6, "declared twice"),
-        ("[[backend]]\nname = 'x'".into(), 6, "only a name"),
-        ("[[backend]]\nzone = 'x'".into(), 5, "missing field `name`"),
-        ("[[backends]]".into(), 5, "unknown field"),
-        (RULE.replace("5/s", "5"), 8, "no period"),
-        (RULE.replace("edge/*", "10.0.0.0/8"), 7, "never match"),
-        (RULE.repeat(2), 10, "declared twice"),
-    ] {
-        let said = run(&desk, &agent, "apply -", &(file([1], "") + &wrong), 3);
-        assert!(said.contains(&format!(" line {line}: ")) && said.contains(says), "{wrong}\n{said}");
-    }
-    assert!(run(&desk, &agent, "apply -", &file(0..=20_000, ""), 3).contains("the limit is 20000"));
-    assert!(run(&desk, &agent, "apply -", &file(0..=2_000, "pool = 'p@'"), 3).contains("2001 pools"));
-    let part = |part, more| json!({ "command": "apply", "part": part, "more": more, "backends": [{ "name": "a", "zone": "z" }] });
-    assert_eq!(agent.connect().ask(&part(0, true))["ok"], true);
-    assert_eq!(agent.connect().ask(&part(1, false))["ok"], false);
-    assert_eq!(desk.json(&agent, &["export"])["message"], "0 backends, 0 limit rules");
-}
-
-#[tokio::test]
 async fn an_operators_orders_outlast_a_changed_file() {
     let desk = Desk::new();
     let agent = alone(&desk, "").await;
@@ -147,28 +113,6 @@ async fn an_operators_orders_outlast_a_changed_file() {
 }
 
 #[tokio::test]
-async fn every_order_obeys_the_floor_of_a_balancer_at_a_node_without_one() {
-    let desk = Desk::new();
-    let balancer = balancer(&desk, "").await;
-    desk.configure("ops", &format!("bind-port = 0\nseeds = ['{}']", balancer.address), "min-ready = '100%'");
-    let laptop = desk.start_configured("ops").await;
-    run(&desk, &laptop, "apply -", &file(1..=4, "pool = 'web'"), 0);
-    let has_records = || desk.run(&laptop, &["get", "lb-balancers", "--json"], "").out.contains("75%");
-    until("the balancer has the list", || has_records() && !row(&balancer, "web-4").is_null()).await;
-    run(&desk, &laptop, "drain web-1", "", 0);
-    assert_ne!(row(&laptop, "web-1")["state"], "ready", "its own floor holds nothing");
-    until("the balancer obeys", || row(&balancer, "web-1")["state"] != "ready").await;
-    for line in ["drain web-2", "disable web-2", "weight web-2 0", "backends remove web-2"] {
-        assert!(run(&desk, &laptop, line, "", 1).contains("2 of 4 backends ready, and its floor is 3"));
-    }
-
-    // The balancer's record decides, so nobody is waited for.
-    balancer.signal("STOP");
-    run(&desk, &laptop, "undrain web-1", "", 0);
-    assert!(!run(&desk, &laptop, "disable web-2", "", 0).contains("no answer from"));
-}
-
-#[tokio::test]
 async fn backends_that_await_their_first_check_replace_no_working_ones() {
     let desk = Desk::new();
     let agent = balancer(&desk, "[[check]]\ntcp = true").await;
@@ -193,17 +137,6 @@ async fn a_file_needs_the_grants_for_all_that_it_changes() {
         run(&desk, &agent, "apply -", &(file([1], "") + RULE), 3).contains("may not write lb-limit-rule")
     );
     assert!(run(&desk, &agent, "apply -", &file([1], ""), 0).contains("+ web-1"));
-}
-
-#[tokio::test]
-async fn an_unsynced_agent_neither_applies_nor_exports() {
-    let (desk, silent) = (Desk::new(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
-    desk.configure("lb-1", &format!("bind-port = 0\nseeds = ['{}']", silent.local_addr().unwrap()), "");
-    let agent = desk.start_configured("lb-1").await;
-    let mut export = agent.connect();
-    export.say(b"{\"command\":\"export\"}\n");
-    assert!(run(&desk, &agent, "apply -", &file([1], ""), 3).contains("not in sync"));
-    assert!(export.line()["error"].as_str().unwrap().contains("not in sync"));
 }
 
 mod slow {
@@ -265,5 +198,76 @@ mod slow {
         until("all are replaced, and no removal is held", || uses(4, "web-8")).await;
         apply(" --below-floor", web(5..=5), 0);
         until("the floor gives way", || uses(1, "web-5")).await;
+    }
+
+    #[tokio::test]
+    async fn a_mistake_names_its_line_and_changes_nothing() {
+        let desk = Desk::new();
+        let agent = alone(&desk, "").await;
+        let pools = format!("pools = {:?}", (0..17).map(|n| n.to_string()).collect::<Vec<_>>());
+        for (wrong, line, says) in [
+            (file([2], "wieght = 1"), 8, "unknown field `wieght`"),
+            (file([2], "weight = -1"), 8, "a whole number"),
+            (file([2], "zone = fra"), 8, "quoted"),
+            (file([2], "labels = { 'a b' = 'c' }"), 8, "label name"),
+            (file([2], "labels.a = \"b\\n\""), 8, "control characters"),
+            (file([2], "pool = 'web '"), 8, "white space"),
+            (file([2], "pool = 'web,api'"), 8, "pools = ["),
+            (file([2], &pools), 8, "at most 16 pools"),
+            (file([2], "").replace(":80", ""), 7, "use ip:port"),
+            (file([1], ""), 6, "declared twice"),
+            ("[[backend]]\nname = 'x'".into(), 6, "only a name"),
+            ("[[backend]]\nzone = 'x'".into(), 5, "missing field `name`"),
+            ("[[backends]]".into(), 5, "unknown field"),
+            (RULE.replace("5/s", "5"), 8, "no period"),
+            (RULE.replace("edge/*", "10.0.0.0/8"), 7, "never match"),
+            (RULE.repeat(2), 10, "declared twice"),
+        ] {
+            let said = run(&desk, &agent, "apply -", &(file([1], "") + &wrong), 3);
+            assert!(said.contains(&format!(" line {line}: ")) && said.contains(says), "{wrong}\n{said}");
+        }
+        assert!(run(&desk, &agent, "apply -", &file(0..=20_000, ""), 3).contains("the limit is 20000"));
+        assert!(run(&desk, &agent, "apply -", &file(0..=2_000, "pool = 'p@'"), 3).contains("2001 pools"));
+        let part = |part, more| json!({ "command": "apply", "part": part, "more": more, "backends": [{ "name": "a", "zone": "z" }] });
+        assert_eq!(agent.connect().ask(&part(0, true))["ok"], true);
+        assert_eq!(agent.connect().ask(&part(1, false))["ok"], false);
+        assert_eq!(desk.json(&agent, &["export"])["message"], "0 backends, 0 limit rules");
+    }
+
+    #[tokio::test]
+    async fn every_order_obeys_the_floor_of_a_balancer_at_a_node_without_one() {
+        let desk = Desk::new();
+        let balancer = balancer(&desk, "").await;
+        desk.configure(
+            "ops",
+            &format!("bind-port = 0\nseeds = ['{}']", balancer.address),
+            "min-ready = '100%'",
+        );
+        let laptop = desk.start_configured("ops").await;
+        run(&desk, &laptop, "apply -", &file(1..=4, "pool = 'web'"), 0);
+        let has_records = || desk.run(&laptop, &["get", "lb-balancers", "--json"], "").out.contains("75%");
+        until("the balancer has the list", || has_records() && !row(&balancer, "web-4").is_null()).await;
+        run(&desk, &laptop, "drain web-1", "", 0);
+        assert_ne!(row(&laptop, "web-1")["state"], "ready", "its own floor holds nothing");
+        until("the balancer obeys", || row(&balancer, "web-1")["state"] != "ready").await;
+        for line in ["drain web-2", "disable web-2", "weight web-2 0", "backends remove web-2"] {
+            assert!(run(&desk, &laptop, line, "", 1).contains("2 of 4 backends ready, and its floor is 3"));
+        }
+
+        // The balancer's record decides, so nobody is waited for.
+        balancer.signal("STOP");
+        run(&desk, &laptop, "undrain web-1", "", 0);
+        assert!(!run(&desk, &laptop, "disable web-2", "", 0).contains("no answer from"));
+    }
+
+    #[tokio::test]
+    async fn an_unsynced_agent_neither_applies_nor_exports() {
+        let (desk, silent) = (Desk::new(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        desk.configure("lb-1", &format!("bind-port = 0\nseeds = ['{}']", silent.local_addr().unwrap()), "");
+        let agent = desk.start_configured("lb-1").await;
+        let mut export = agent.connect();
+        export.say(b"{\"command\":\"export\"}\n");
+        assert!(run(&desk, &agent, "apply -", &file([1], ""), 3).contains("not in sync"));
+        assert!(export.line()["error"].as_str().unwrap().contains("not in sync"));
     }
 }

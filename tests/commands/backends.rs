@@ -116,65 +116,6 @@ async fn a_process_that_takes_the_node_over_has_the_socket_too() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_list_of_backends_is_kept_by_hand_at_any_agent() {
-    let desk = Desk::new();
-    let one = desk.start("lb-1", &[]).await;
-    let two = desk.start("lb-2", &[&one]).await;
-    let entry = |agent, name: &str| {
-        let output = desk.json(agent, &["backends"]);
-        output["backends"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|one| one["name"] == name)
-            .cloned()
-            .unwrap_or_default()
-    };
-    assert!(desk.ok(&one, &["backends"]).contains("phalanx backends add"));
-    desk.ok(&one, &["backends", "add", "web-1", "10.0.0.1:80", "--weight", "5", "--pool", "web"]);
-    until("the other has it", || entry(&two, "web-1")["entry"]["address"] == "10.0.0.1:80").await;
-    desk.ok(&two, &["backends", "add", "web-1", "--zone", "fra"]);
-    until("what was left out stays", || {
-        let entry = &entry(&one, "web-1")["entry"];
-        entry["zone"] == "fra" && entry["weight"] == 5 && entry["address"] == "10.0.0.1:80"
-    })
-    .await;
-    assert!(desk.fails(&one, &["backends", "add", "web-2", "10.0.0.1"], 3).contains("ip:port"));
-
-    let mut command = desk.command(&["watch", "--backends", "--json", "--socket", "lb-1.sock"]);
-    let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
-    let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
-    let first = next();
-    assert_eq!((&first["kind"], &first["backend"]["name"]), (&json!("backend"), &json!("web-1")), "{first}");
-    let complete = next();
-    assert_eq!((&complete["kind"], &complete["backends"]), (&json!("complete"), &json!(1)));
-    desk.ok(&two, &["disable", "web-1", "--why", "wrong release"]);
-    let off = next();
-    assert_eq!((&off["was"], &off["backend"]["state"]), (&json!("ready"), &json!("disabled")), "{off}");
-    assert!(off["backend"]["why"].as_str().unwrap().starts_with("wrong release"), "{off}");
-    watch.kill().unwrap();
-    watch.wait().unwrap();
-
-    assert!(desk.ok(&one, &["backends"]).contains("1 disabled"));
-    desk.ok(&one, &["enable", "web-1"]);
-    desk.ok(&one, &["weight", "web-1", "default"]);
-    until("it is on, and weighs what it is configured with", || {
-        let shown = entry(&two, "web-1");
-        shown["state"] == "ready" && shown["entry"]["weight"].is_null()
-    })
-    .await;
-    assert!(desk.fails(&one, &["weight", "wbe-1", "3"], 1).contains("did you mean web-1?"));
-    assert!(desk.ok(&one, &["disable", "db-1", "--force"]).contains("db-1: disabled"));
-    desk.ok(&one, &["enable", "db-1"]);
-    assert_eq!(entry(&one, "db-1"), Value::Null, "nothing is left to say of it");
-    let happened = desk.ok(&one, &["events"]);
-    assert!(happened.contains("backend web-1 is disabled: wrong release"), "{happened}");
-    desk.ok(&one, &["backends", "remove", "web-1"]);
-    assert!(desk.fails(&one, &["backends", "remove", "web-1"], 1).contains("no backend web-1"));
-}
-
 #[tokio::test]
 async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
     let desk = Desk::new();
@@ -258,4 +199,71 @@ async fn watchers_that_give_up_on_an_unsynced_node_free_their_connections() {
         writeln!(watcher, "{}", json!({ "command": "watch", "backends": true })).unwrap();
     }
     until("commands are answered again", || run(&desk, "sock", &["events"]).code == Some(0)).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_list_of_backends_is_kept_by_hand_at_any_agent() {
+        let desk = Desk::new();
+        let one = desk.start("lb-1", &[]).await;
+        let two = desk.start("lb-2", &[&one]).await;
+        let entry = |agent, name: &str| {
+            let output = desk.json(agent, &["backends"]);
+            output["backends"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|one| one["name"] == name)
+                .cloned()
+                .unwrap_or_default()
+        };
+        assert!(desk.ok(&one, &["backends"]).contains("phalanx backends add"));
+        desk.ok(&one, &["backends", "add", "web-1", "10.0.0.1:80", "--weight", "5", "--pool", "web"]);
+        until("the other has it", || entry(&two, "web-1")["entry"]["address"] == "10.0.0.1:80").await;
+        desk.ok(&two, &["backends", "add", "web-1", "--zone", "fra"]);
+        until("what was left out stays", || {
+            let entry = &entry(&one, "web-1")["entry"];
+            entry["zone"] == "fra" && entry["weight"] == 5 && entry["address"] == "10.0.0.1:80"
+        })
+        .await;
+        assert!(desk.fails(&one, &["backends", "add", "web-2", "10.0.0.1"], 3).contains("ip:port"));
+
+        let mut command = desk.command(&["watch", "--backends", "--json", "--socket", "lb-1.sock"]);
+        let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+        let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
+        let first = next();
+        assert_eq!(
+            (&first["kind"], &first["backend"]["name"]),
+            (&json!("backend"), &json!("web-1")),
+            "{first}"
+        );
+        let complete = next();
+        assert_eq!((&complete["kind"], &complete["backends"]), (&json!("complete"), &json!(1)));
+        desk.ok(&two, &["disable", "web-1", "--why", "wrong release"]);
+        let off = next();
+        assert_eq!((&off["was"], &off["backend"]["state"]), (&json!("ready"), &json!("disabled")), "{off}");
+        assert!(off["backend"]["why"].as_str().unwrap().starts_with("wrong release"), "{off}");
+        watch.kill().unwrap();
+        watch.wait().unwrap();
+
+        assert!(desk.ok(&one, &["backends"]).contains("1 disabled"));
+        desk.ok(&one, &["enable", "web-1"]);
+        desk.ok(&one, &["weight", "web-1", "default"]);
+        until("it is on, and weighs what it is configured with", || {
+            let shown = entry(&two, "web-1");
+            shown["state"] == "ready" && shown["entry"]["weight"].is_null()
+        })
+        .await;
+        assert!(desk.fails(&one, &["weight", "wbe-1", "3"], 1).contains("did you mean web-1?"));
+        assert!(desk.ok(&one, &["disable", "db-1", "--force"]).contains("db-1: disabled"));
+        desk.ok(&one, &["enable", "db-1"]);
+        assert_eq!(entry(&one, "db-1"), Value::Null, "nothing is left to say of it");
+        let happened = desk.ok(&one, &["events"]);
+        assert!(happened.contains("backend web-1 is disabled: wrong release"), "{happened}");
+        desk.ok(&one, &["backends", "remove", "web-1"]);
+        assert!(desk.fails(&one, &["backends", "remove", "web-1"], 1).contains("no backend web-1"));
+    }
 }

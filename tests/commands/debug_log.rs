@@ -20,52 +20,61 @@ async fn logged(desk: &Desk, parts: &[&str]) {
     }
 }
 
-#[tokio::test]
-async fn the_log_says_what_has_become_of_each_seed() {
-    let desk = Desk::new();
-    let member = desk.start("lb-2", &[]).await;
-    let other_desk = Desk::new();
-    let stranger = other_desk.start("lb-3", &[]).await;
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let silent = socket.local_addr().unwrap().to_string();
-    let port = reserved_udp_port().port();
-    let own = format!("127.0.0.1:{port}");
-    let ipv6 = format!("[::1]:{port}");
-    desk.write("seeds", [&*member.address, &stranger.address, &silent, &own, &ipv6, "no:port"].join("\n"));
-    desk.configure("lb-1", &format!("bind-port = {port}\nseeds-file = 'seeds'"), "log = 'debug'");
-    let _agent = desk.start_configured("lb-1").await;
+mod slow {
+    use super::*;
 
-    logged(&desk, &["a seed was resolved", "addresses=5"]).await;
-    logged(&desk, &["skipping an unusable seed", "line 6"]).await;
-    logged(&desk, &["skipping an address", &own, "own address"]).await;
-    logged(&desk, &["skipping an address", &ipv6, "other IP version"]).await;
-    logged(&desk, &["a seed has admitted this node", "peer=lb-2"]).await;
-    logged(&desk, &["of a seed failed", &stranger.address, "certificate"]).await;
-    logged(&desk, &["of a seed failed", &silent, "did not answer"]).await;
-    std::fs::remove_file(desk.path("seeds")).unwrap();
-    logged(&desk, &["a seed cannot be resolved"]).await;
-}
-
-#[tokio::test]
-async fn the_log_explains_a_held_drain_and_a_refused_order() {
-    let desk = Desk::new();
-    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
-    desk.configure(
-        "lb-1",
-        "bind-port = 0",
-        "log = 'debug'\n[[template]]\nsource = 'list.tmpl'\ntarget = 'list'",
-    );
-    let agent = desk.start_configured("lb-1").await;
-    desk.ok(&agent, &["backends", "add", "web-1", "10.0.0.1:80"]);
-    desk.ok(&agent, &["backends", "add", "web-2", "10.0.0.2:80"]);
-    until("the balancer has it", || desk.ok(&agent, &["backends", "show", "web-1"]).contains("/template"))
+    #[tokio::test]
+    async fn the_log_explains_a_held_drain_and_a_refused_order() {
+        let desk = Desk::new();
+        desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+        desk.configure(
+            "lb-1",
+            "bind-port = 0",
+            "log = 'debug'\n[[template]]\nsource = 'list.tmpl'\ntarget = 'list'",
+        );
+        let agent = desk.start_configured("lb-1").await;
+        desk.ok(&agent, &["backends", "add", "web-1", "10.0.0.1:80"]);
+        desk.ok(&agent, &["backends", "add", "web-2", "10.0.0.2:80"]);
+        until("the balancer has it", || {
+            desk.ok(&agent, &["backends", "show", "web-1"]).contains("/template")
+        })
         .await;
 
-    desk.fails(&agent, &["drain", "webb-1"], 1);
-    logged(&desk, &["a command was refused", "command=\"drain\"", "no backend webb-1"]).await;
+        desk.fails(&agent, &["drain", "webb-1"], 1);
+        logged(&desk, &["a command was refused", "command=\"drain\"", "no backend webb-1"]).await;
 
-    desk.ok(&agent, &["freeze"]);
-    desk.ok(&agent, &["drain", "web-1"]);
-    logged(&desk, &["a drain waits", "web-1", "at=\"lb-1\"", "the balancer is frozen"]).await;
-    logged(&desk, &["a drain command is answered", "web-1", "waiting for lb-1"]).await;
+        desk.ok(&agent, &["freeze"]);
+        desk.ok(&agent, &["drain", "web-1"]);
+        logged(&desk, &["a drain waits", "web-1", "at=\"lb-1\"", "the balancer is frozen"]).await;
+        logged(&desk, &["a drain command is answered", "web-1", "waiting for lb-1"]).await;
+    }
+
+    #[tokio::test]
+    async fn the_log_says_what_has_become_of_each_seed() {
+        let desk = Desk::new();
+        let member = desk.start("lb-2", &[]).await;
+        let other_desk = Desk::new();
+        let stranger = other_desk.start("lb-3", &[]).await;
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let silent = socket.local_addr().unwrap().to_string();
+        let port = reserved_udp_port().port();
+        let own = format!("127.0.0.1:{port}");
+        let ipv6 = format!("[::1]:{port}");
+        desk.write(
+            "seeds",
+            [&*member.address, &stranger.address, &silent, &own, &ipv6, "no:port"].join("\n"),
+        );
+        desk.configure("lb-1", &format!("bind-port = {port}\nseeds-file = 'seeds'"), "log = 'debug'");
+        let _agent = desk.start_configured("lb-1").await;
+
+        logged(&desk, &["a seed was resolved", "addresses=5"]).await;
+        logged(&desk, &["skipping an unusable seed", "line 6"]).await;
+        logged(&desk, &["skipping an address", &own, "own address"]).await;
+        logged(&desk, &["skipping an address", &ipv6, "other IP version"]).await;
+        logged(&desk, &["a seed has admitted this node", "peer=lb-2"]).await;
+        logged(&desk, &["of a seed failed", &stranger.address, "certificate"]).await;
+        logged(&desk, &["of a seed failed", &silent, "did not answer"]).await;
+        std::fs::remove_file(desk.path("seeds")).unwrap();
+        logged(&desk, &["a seed cannot be resolved"]).await;
+    }
 }

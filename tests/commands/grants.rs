@@ -68,33 +68,6 @@ fn revoking_an_operator_names_those_that_can_adopt_its_orders() {
     );
 }
 
-#[tokio::test]
-async fn a_host_enrols_with_several_grants_and_openssl_accepts_its_chain_and_lists() {
-    let (desk, create) = (with_authority(), format!("issuer create fra --address {}", reserved_udp_port()));
-    desk.line(&format!("{create} {THREE} --out fra"), 0);
-    let _issuer = desk.start_in("fra", &[], "127.0.0.1:0").await;
-    desk.line("token job --grant writes:a --grant writes:c --out token", 0);
-    desk.line("enrol --token-file token --out job", 0);
-    assert_eq!([grants_in(&desk, "job"), grants_in(&desk, "fra")], ["writes:a, writes:c", "none"]);
-    for line in ["token list", "issuer list", "inspect token"] {
-        says(&desk, line, 0, ", writes:c");
-    }
-    says(&desk, &format!("{create} --out next"), 0, "its predecessor may grant writes:a");
-
-    let Some(openssl) = OpenSsl::new() else { return };
-    for file in ["ca.pem", "cert.pem", "crl.pem"] {
-        fs::copy(desk.path("job").join(file), openssl.path(file)).unwrap();
-    }
-    for line in [
-        "verify -CAfile ca.pem -untrusted cert.pem -CRLfile crl.pem -crl_check_all cert.pem",
-        "x509 -in cert.pem -noout -subject -nameopt RFC2253 -out subject",
-    ] {
-        openssl.run(&line.split(' ').collect::<Vec<_>>());
-    }
-    let subject = String::from_utf8(openssl.read(&["subject"])).unwrap();
-    assert!(subject.contains("OU=phalanx:writes:c,OU=phalanx:writes:a,"), "{subject}");
-}
-
 mod slow {
     use super::*;
 
@@ -126,5 +99,33 @@ mod slow {
             says(&desk, &format!("{revoke} --last-operator"), 0, ADOPTION);
             assert_ne!(list(), before);
         }
+    }
+
+    #[tokio::test]
+    async fn a_host_enrols_with_several_grants_and_openssl_accepts_its_chain_and_lists() {
+        let (desk, create) =
+            (with_authority(), format!("issuer create fra --address {}", reserved_udp_port()));
+        desk.line(&format!("{create} {THREE} --out fra"), 0);
+        let _issuer = desk.start_in("fra", &[], "127.0.0.1:0").await;
+        desk.line("token job --grant writes:a --grant writes:c --out token", 0);
+        desk.line("enrol --token-file token --out job", 0);
+        assert_eq!([grants_in(&desk, "job"), grants_in(&desk, "fra")], ["writes:a, writes:c", "none"]);
+        for line in ["token list", "issuer list", "inspect token"] {
+            says(&desk, line, 0, ", writes:c");
+        }
+        says(&desk, &format!("{create} --out next"), 0, "its predecessor may grant writes:a");
+
+        let Some(openssl) = OpenSsl::new() else { return };
+        for file in ["ca.pem", "cert.pem", "crl.pem"] {
+            fs::copy(desk.path("job").join(file), openssl.path(file)).unwrap();
+        }
+        for line in [
+            "verify -CAfile ca.pem -untrusted cert.pem -CRLfile crl.pem -crl_check_all cert.pem",
+            "x509 -in cert.pem -noout -subject -nameopt RFC2253 -out subject",
+        ] {
+            openssl.run(&line.split(' ').collect::<Vec<_>>());
+        }
+        let subject = String::from_utf8(openssl.read(&["subject"])).unwrap();
+        assert!(subject.contains("OU=phalanx:writes:c,OU=phalanx:writes:a,"), "{subject}");
     }
 }

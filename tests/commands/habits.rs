@@ -87,30 +87,37 @@ async fn a_name_of_the_wrong_kind_is_told_what_it_is() {
     assert!(desk.fails(&agent, &words("drain --zone lon"), 1).contains("backends add NAME --zone lon"));
 }
 
-#[tokio::test]
-async fn no_order_claims_an_effect_at_a_balancer_that_observes_or_is_frozen() {
-    let desk = Desk::new();
-    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
-    for (name, setting, cause) in [("lb-1", "observe = true", "only observe"), ("lb-2", "", "are frozen")] {
-        let tables = format!("{setting}\n[[template]]\nsource = 'list.tmpl'\ntarget = '{name}.list'");
-        desk.configure(name, "bind-port = 0", &tables);
-        let agent = desk.start_configured(name).await;
-        desk.ok(&agent, &words("backends add web-1 10.0.0.1:80"));
-        desk.ok(&agent, &words("backends add web-2 10.0.0.2:80"));
-        until("the balancer has it", || desk.ok(&agent, &words("backends show web-1")).contains("/template"))
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn no_order_claims_an_effect_at_a_balancer_that_observes_or_is_frozen() {
+        let desk = Desk::new();
+        desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+        for (name, setting, cause) in [("lb-1", "observe = true", "only observe"), ("lb-2", "", "are frozen")]
+        {
+            let tables = format!("{setting}\n[[template]]\nsource = 'list.tmpl'\ntarget = '{name}.list'");
+            desk.configure(name, "bind-port = 0", &tables);
+            let agent = desk.start_configured(name).await;
+            desk.ok(&agent, &words("backends add web-1 10.0.0.1:80"));
+            desk.ok(&agent, &words("backends add web-2 10.0.0.2:80"));
+            until("the balancer has it", || {
+                desk.ok(&agent, &words("backends show web-1")).contains("/template")
+            })
             .await;
-        if setting.is_empty() {
-            desk.ok(&agent, &["freeze"]);
-        }
-        let said = desk.ok(&agent, &words("drain web-1"));
-        assert!(said.starts_with("web-1 is ordered to drain, but no balancer obeys"), "{said}");
-        for order in ["weight web-1 5", "undrain web-1", "disable web-1", "enable web-1"] {
-            let said = desk.ok(&agent, &words(order));
-            assert!(
-                said.contains(&format!("nothing changes at {name}: the balancers there {cause}")),
-                "{said}"
-            );
-            assert!(!said.contains("requests"), "{said}");
+            if setting.is_empty() {
+                desk.ok(&agent, &["freeze"]);
+            }
+            let said = desk.ok(&agent, &words("drain web-1"));
+            assert!(said.starts_with("web-1 is ordered to drain, but no balancer obeys"), "{said}");
+            for order in ["weight web-1 5", "undrain web-1", "disable web-1", "enable web-1"] {
+                let said = desk.ok(&agent, &words(order));
+                assert!(
+                    said.contains(&format!("nothing changes at {name}: the balancers there {cause}")),
+                    "{said}"
+                );
+                assert!(!said.contains("requests"), "{said}");
+            }
         }
     }
 }

@@ -107,31 +107,6 @@ async fn a_confirmed_order_outlasts_a_kill_with_its_author_and_time() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_save_confirms_no_order_and_every_summary_says_so() {
-    let desk = Desk::new();
-    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
-    let tables = "[[template]]\nsource = 'list.tmpl'\ntarget = 'list'";
-    desk.configure("lb-1", "bind-port = 0\nstate-dir = 'state'\npersist-state = true", tables);
-    let saver = desk.start_configured("lb-1").await;
-    let other = desk.start("lb-2", &[&saver]).await;
-    order(&desk, &saver, "backends add web-1 10.0.0.1:80");
-    until("the file has it", || desk.path("list").exists() && desk.read("list").contains("web-1")).await;
-    until("both have it", || backends(&desk, &other).len() == 1).await;
-    let draft = desk.path("state/.lb-1.state.phalanx-new");
-    until("no write is under way", || std::fs::create_dir(&draft).is_ok()).await;
-
-    assert!(desk.fails(&saver, &["weight", "web-1", "2"], 3).contains("a restart may lose it"));
-    let wait = || desk.run(&other, &["drain", "web-1", "--wait", "2"], "");
-    until("the drain names the cause", || wait().out.contains("cannot be written")).await;
-    let summary = || desk.json(&other, &["top"])["summary"].take();
-    until("the summary has it", || summary()["text"].to_string().contains("unable to save orders: lb-1"))
-        .await;
-    std::fs::remove_dir(draft).unwrap();
-    desk.ok(&other, &["drain", "web-1", "--wait", "60"]);
-    until("that is over", || !summary()["text"].to_string().contains("unable")).await;
-}
-
-#[tokio::test]
 async fn forget_is_an_order_with_an_author_and_a_date() {
     let desk = Desk::new();
     let [one, two, mut three] = desk.three().await;
@@ -256,5 +231,30 @@ mod slow {
                 assert_eq!(log.matches(&text).count(), 1, "{text}\n{log}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_node_that_cannot_save_confirms_no_order_and_every_summary_says_so() {
+        let desk = Desk::new();
+        desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+        let tables = "[[template]]\nsource = 'list.tmpl'\ntarget = 'list'";
+        desk.configure("lb-1", "bind-port = 0\nstate-dir = 'state'\npersist-state = true", tables);
+        let saver = desk.start_configured("lb-1").await;
+        let other = desk.start("lb-2", &[&saver]).await;
+        order(&desk, &saver, "backends add web-1 10.0.0.1:80");
+        until("the file has it", || desk.path("list").exists() && desk.read("list").contains("web-1")).await;
+        until("both have it", || backends(&desk, &other).len() == 1).await;
+        let draft = desk.path("state/.lb-1.state.phalanx-new");
+        until("no write is under way", || std::fs::create_dir(&draft).is_ok()).await;
+
+        assert!(desk.fails(&saver, &["weight", "web-1", "2"], 3).contains("a restart may lose it"));
+        let wait = || desk.run(&other, &["drain", "web-1", "--wait", "2"], "");
+        until("the drain names the cause", || wait().out.contains("cannot be written")).await;
+        let summary = || desk.json(&other, &["top"])["summary"].take();
+        until("the summary has it", || summary()["text"].to_string().contains("unable to save orders: lb-1"))
+            .await;
+        std::fs::remove_dir(draft).unwrap();
+        desk.ok(&other, &["drain", "web-1", "--wait", "60"]);
+        until("that is over", || !summary()["text"].to_string().contains("unable")).await;
     }
 }

@@ -35,39 +35,6 @@ fn connected(node: &Cluster, peer: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_revoked_node_is_refused_whatever_its_certificate_and_the_list_say_of_where_lists_are() {
-    let Some(openssl) = OpenSsl::new() else { return };
-    openssl.issue("root", "root", AUTHORITY);
-    let at = |place: &str| format!("crlDistributionPoints=URI:{place}\n");
-    openssl.node("good", "root", &at("http://ca.example.com/1.0/crl"));
-    openssl.node("plain", "root", "");
-    openssl.node("pointed", "root", &at("http://ca.example.com/1.0/crl"));
-    let published = "authorityKeyIdentifier=keyid:always\nissuingDistributionPoint=critical,@at\n[at]\n\
-        fullname=URI:https://ca.example.com/1.0/crl\n";
-    for extensions in ["", "authorityKeyIdentifier=keyid:always\n", published] {
-        openssl.list("crl.pem", "root", &[], extensions);
-        let revoked = if extensions.is_empty() { &["plain", "pointed"][..] } else { &[] };
-        openssl.list("crl.pem", "root", revoked, extensions);
-        let identity =
-            openssl.identity("good", &[], &["root"]).with_crl_file(openssl.path("crl.pem")).unwrap();
-        let mut strict = config(identity, &[]);
-        strict.tls.crl_required = true;
-        let member = started(strict).await;
-        openssl.node("other", "root", &at("ldap://dir.example.com/cn=edge"));
-        assert!(is_let_in(openssl.identity("other", &[], &["root"]), &member).await);
-        for name in ["plain", "pointed"] {
-            assert!(
-                !is_let_in(openssl.identity(name, &[], &["root"]), &member).await,
-                "{name} {extensions:?}"
-            );
-        }
-        let refused = member.stats().net.refused;
-        assert!(refused["certificate_revoked"] >= 4, "{refused:?}");
-        member.stop().await.unwrap();
-    }
-}
-
-#[tokio::test]
 async fn the_list_of_another_issuing_authority_reaches_those_who_know_only_the_root() {
     let Some(openssl) = OpenSsl::new() else { return };
     openssl.issue("root", "root", AUTHORITY);
@@ -123,33 +90,6 @@ async fn nobody_is_let_in_by_an_authority_that_has_expired() {
         assert!(error.contains("it expired at"), "{error}");
     }
     assert!(is_let_in(identity("c", &[&root], &roots), &member).await);
-}
-
-#[tokio::test]
-async fn a_connection_ends_with_the_authority_above_its_certificate() {
-    let now = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    let end = now() + Duration::from_secs(10);
-    let ends = |authority: &mut CertificateParams| {
-        let day = Duration::from_secs(86_400);
-        authority.not_before = (SystemTime::UNIX_EPOCH + end - day).into();
-        authority.not_after = (SystemTime::UNIX_EPOCH + end).into();
-    };
-    let (root, other) = (Mint::new("root"), Mint::root("other", ends));
-    let below = root.below("below", ends);
-    let roots = [&root, &other];
-    let member = started(config(identity("a", &[&root], &roots), &[])).await;
-    let mut nodes = Vec::new();
-    for (name, issuer) in [("stays", &root), ("of-root", &other), ("of-below", &below)] {
-        nodes.push(started(config(identity(name, &[issuer], &roots), &[&member])).await);
-    }
-    until("all are connected", || nodes.iter().all(|node| connected(&member, node.node_id().as_str()))).await;
-    until("two are not any more", || !connected(&member, "of-root") && !connected(&member, "of-below")).await;
-    assert!(now() + Duration::from_secs(1) > end, "not before its end");
-    for name in ["of-root", "of-below"] {
-        let why = member.explain(&id(name)).unwrap().last_close.unwrap();
-        assert_eq!(why.name, "no-longer-trusted", "{}", why.reason);
-    }
-    assert!(connected(&member, "stays"));
 }
 
 #[tokio::test]
@@ -296,5 +236,67 @@ mod slow {
             assert!(!is_let_in(identity(name), b).await, "{name} at the node that was given no list");
         }
         assert!(connected(&a, "b"));
+    }
+
+    #[tokio::test]
+    async fn a_revoked_node_is_refused_whatever_its_certificate_and_the_list_say_of_where_lists_are() {
+        let Some(openssl) = OpenSsl::new() else { return };
+        openssl.issue("root", "root", AUTHORITY);
+        let at = |place: &str| format!("crlDistributionPoints=URI:{place}\n");
+        openssl.node("good", "root", &at("http://ca.example.com/1.0/crl"));
+        openssl.node("plain", "root", "");
+        openssl.node("pointed", "root", &at("http://ca.example.com/1.0/crl"));
+        let published = "authorityKeyIdentifier=keyid:always\nissuingDistributionPoint=critical,@at\n[at]\n\
+            fullname=URI:https://ca.example.com/1.0/crl\n";
+        for extensions in ["", "authorityKeyIdentifier=keyid:always\n", published] {
+            openssl.list("crl.pem", "root", &[], extensions);
+            let revoked = if extensions.is_empty() { &["plain", "pointed"][..] } else { &[] };
+            openssl.list("crl.pem", "root", revoked, extensions);
+            let identity =
+                openssl.identity("good", &[], &["root"]).with_crl_file(openssl.path("crl.pem")).unwrap();
+            let mut strict = config(identity, &[]);
+            strict.tls.crl_required = true;
+            let member = started(strict).await;
+            openssl.node("other", "root", &at("ldap://dir.example.com/cn=edge"));
+            assert!(is_let_in(openssl.identity("other", &[], &["root"]), &member).await);
+            for name in ["plain", "pointed"] {
+                assert!(
+                    !is_let_in(openssl.identity(name, &[], &["root"]), &member).await,
+                    "{name} {extensions:?}"
+                );
+            }
+            let refused = member.stats().net.refused;
+            assert!(refused["certificate_revoked"] >= 4, "{refused:?}");
+            member.stop().await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_ends_with_the_authority_above_its_certificate() {
+        let now = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+        let end = now() + Duration::from_secs(10);
+        let ends = |authority: &mut CertificateParams| {
+            let day = Duration::from_secs(86_400);
+            authority.not_before = (SystemTime::UNIX_EPOCH + end - day).into();
+            authority.not_after = (SystemTime::UNIX_EPOCH + end).into();
+        };
+        let (root, other) = (Mint::new("root"), Mint::root("other", ends));
+        let below = root.below("below", ends);
+        let roots = [&root, &other];
+        let member = started(config(identity("a", &[&root], &roots), &[])).await;
+        let mut nodes = Vec::new();
+        for (name, issuer) in [("stays", &root), ("of-root", &other), ("of-below", &below)] {
+            nodes.push(started(config(identity(name, &[issuer], &roots), &[&member])).await);
+        }
+        until("all are connected", || nodes.iter().all(|node| connected(&member, node.node_id().as_str())))
+            .await;
+        until("two are not any more", || !connected(&member, "of-root") && !connected(&member, "of-below"))
+            .await;
+        assert!(now() + Duration::from_secs(1) > end, "not before its end");
+        for name in ["of-root", "of-below"] {
+            let why = member.explain(&id(name)).unwrap().last_close.unwrap();
+            assert_eq!(why.name, "no-longer-trusted", "{}", why.reason);
+        }
+        assert!(connected(&member, "stays"));
     }
 }

@@ -31,22 +31,6 @@ impl Drop for Stopped<'_> {
 }
 
 #[tokio::test]
-async fn a_refreshing_list_survives_a_paused_agent_and_is_marked_stale() {
-    let desk = Desk::new();
-    let one = desk.start("lb-1", &[]).await;
-    let mut command = desk.command(&["members", "--watch", "0.1", "--socket", "lb-1.sock"]);
-    let mut shown = command.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(shown.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line == "1 alive"));
-    let stopped = Stopped::new(&one);
-    assert!(lines.any(|line| line == "The agent has not answered for 5 s; this view is out of date."));
-    drop(stopped);
-    assert!(lines.any(|line| line == "1 alive") && lines.any(|line| line == "1 alive"));
-    shown.kill().unwrap();
-    shown.wait().unwrap();
-}
-
-#[tokio::test]
 async fn set_wait_names_the_nodes_that_did_not_answer() {
     let desk = Desk::new();
     // Slow probes keep a suspended node a member.
@@ -124,35 +108,6 @@ async fn a_257th_type_of_state_is_refused_and_the_others_go_on() {
 }
 
 #[tokio::test]
-async fn a_configuration_whose_node_runs_has_no_fault_and_a_port_of_somebody_else_is_one() {
-    let desk = Desk::new();
-    let other = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let free = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let port = |of: &UdpSocket| of.local_addr().unwrap().port();
-    desk.configure("lb-1", &format!("bind-port = {}", port(&free)), "");
-    drop(free);
-    let one = desk.start_configured("lb-1").await;
-    let output = desk.ok(&one, &["doctor", "--config", "lb-1.toml"]);
-    assert!(output.contains("no faults found"), "{output}");
-    assert!(output.contains(&format!("running  the node serves at {} now", one.address)), "{output}");
-    let output = desk.json(&one, &["doctor", "--config", "lb-1.toml"]);
-    assert_eq!((&output["running"], &output["faults"]), (&json!(true), &json!([])));
-
-    // Another node's port and socket, and a port of a program that is no node.
-    for (taken, socket) in
-        [(one.address.rsplit_once(':').unwrap().1, "lb-1"), (&port(&other).to_string(), "lb-2")]
-    {
-        desk.configure("lb-2", &format!("bind-port = {taken}"), "");
-        let file = desk.path("lb-2.toml");
-        let text = fs::read_to_string(&file).unwrap();
-        fs::write(file, text.replace("\"lb-2.sock\"", &format!("\"{socket}.sock\""))).unwrap();
-        let output = desk.fails(&one, &["doctor", "--config", "lb-2.toml"], 1);
-        assert!(output.contains("cannot listen on") && output.contains(taken), "{output}");
-        assert_eq!(output.contains("an agent answers there already"), socket == "lb-1", "{output}");
-    }
-}
-
-#[tokio::test]
 async fn a_reload_prints_changes_in_toml_syntax() {
     let desk = Desk::new();
     desk.configure("lb-1", "bind-port = 0\ntags = { rack = \"r1\" }", "");
@@ -174,16 +129,70 @@ async fn a_reload_prints_changes_in_toml_syntax() {
     }
 }
 
-#[tokio::test]
-async fn a_command_gives_up_on_an_agent_that_stands_still_and_says_so() {
-    let desk = Desk::new();
-    let one = desk.start("lb-1", &[]).await;
-    let stopped = Stopped::new(&one);
-    for command in [&["members"][..], &["set", "routes", "web", "x", "--wait", "600"], &["watch"], &["top"]] {
-        let output = desk.fails(&one, command, 4);
-        assert!(output.contains("has not answered within 5 s") && output.contains("kill -CONT"), "{output}");
-        assert!(output.contains(&format!("process {}", one.process.id())), "{output}");
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refreshing_list_survives_a_paused_agent_and_is_marked_stale() {
+        let desk = Desk::new();
+        let one = desk.start("lb-1", &[]).await;
+        let mut command = desk.command(&["members", "--watch", "0.1", "--socket", "lb-1.sock"]);
+        let mut shown = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(shown.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert!(lines.any(|line| line == "1 alive"));
+        let stopped = Stopped::new(&one);
+        assert!(lines.any(|line| line == "The agent has not answered for 5 s; this view is out of date."));
+        drop(stopped);
+        assert!(lines.any(|line| line == "1 alive") && lines.any(|line| line == "1 alive"));
+        shown.kill().unwrap();
+        shown.wait().unwrap();
     }
-    drop(stopped);
-    desk.ok(&one, &["members"]);
+
+    #[tokio::test]
+    async fn a_configuration_whose_node_runs_has_no_fault_and_a_port_of_somebody_else_is_one() {
+        let desk = Desk::new();
+        let other = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let free = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let port = |of: &UdpSocket| of.local_addr().unwrap().port();
+        desk.configure("lb-1", &format!("bind-port = {}", port(&free)), "");
+        drop(free);
+        let one = desk.start_configured("lb-1").await;
+        let output = desk.ok(&one, &["doctor", "--config", "lb-1.toml"]);
+        assert!(output.contains("no faults found"), "{output}");
+        assert!(output.contains(&format!("running  the node serves at {} now", one.address)), "{output}");
+        let output = desk.json(&one, &["doctor", "--config", "lb-1.toml"]);
+        assert_eq!((&output["running"], &output["faults"]), (&json!(true), &json!([])));
+
+        // Another node's port and socket, and a port of a program that is no node.
+        for (taken, socket) in
+            [(one.address.rsplit_once(':').unwrap().1, "lb-1"), (&port(&other).to_string(), "lb-2")]
+        {
+            desk.configure("lb-2", &format!("bind-port = {taken}"), "");
+            let file = desk.path("lb-2.toml");
+            let text = fs::read_to_string(&file).unwrap();
+            fs::write(file, text.replace("\"lb-2.sock\"", &format!("\"{socket}.sock\""))).unwrap();
+            let output = desk.fails(&one, &["doctor", "--config", "lb-2.toml"], 1);
+            assert!(output.contains("cannot listen on") && output.contains(taken), "{output}");
+            assert_eq!(output.contains("an agent answers there already"), socket == "lb-1", "{output}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_command_gives_up_on_an_agent_that_stands_still_and_says_so() {
+        let desk = Desk::new();
+        let one = desk.start("lb-1", &[]).await;
+        let stopped = Stopped::new(&one);
+        for command in
+            [&["members"][..], &["set", "routes", "web", "x", "--wait", "600"], &["watch"], &["top"]]
+        {
+            let output = desk.fails(&one, command, 4);
+            assert!(
+                output.contains("has not answered within 5 s") && output.contains("kill -CONT"),
+                "{output}"
+            );
+            assert!(output.contains(&format!("process {}", one.process.id())), "{output}");
+        }
+        drop(stopped);
+        desk.ok(&one, &["members"]);
+    }
 }

@@ -233,19 +233,6 @@ fn accepted_at(site: SocketAddr) -> Option<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_port_that_is_taken_keeps_no_node_from_serving_and_is_waited_for() {
-    let other = TcpListener::bind(reserved_port()).unwrap();
-    let port = other.local_addr().unwrap().port().to_string();
-    let desk = Desk::new();
-    let agent = start(&desk, &["--metrics", &port]).await;
-    until("it says so", || logged(&desk, "no metrics").is_some_and(|said| said.contains(&port))).await;
-    desk.ok(&agent, &["members"]);
-    drop(other);
-    let site = address_of(&desk, "metrics").await;
-    assert_eq!(status(&get(site, "/metrics")), "200");
-}
-
-#[tokio::test]
 async fn a_scrape_during_the_end_of_the_agent_is_whole_or_not_begun() {
     let desk = Desk::new();
     let mut agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
@@ -305,5 +292,18 @@ mod slow {
             .count();
         assert!((50..5_000).contains(&output), "let go after {output} changes");
         assert_eq!(status(&get(site, "/")), "200");
+    }
+
+    #[tokio::test]
+    async fn a_port_that_is_taken_keeps_no_node_from_serving_and_is_waited_for() {
+        let other = TcpListener::bind(reserved_port()).unwrap();
+        let port = other.local_addr().unwrap().port().to_string();
+        let desk = Desk::new();
+        let agent = start(&desk, &["--metrics", &port]).await;
+        until("it says so", || logged(&desk, "no metrics").is_some_and(|said| said.contains(&port))).await;
+        desk.ok(&agent, &["members"]);
+        drop(other);
+        let site = address_of(&desk, "metrics").await;
+        assert_eq!(status(&get(site, "/metrics")), "200");
     }
 }

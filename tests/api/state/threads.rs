@@ -11,22 +11,6 @@ fn fill(map: &Map<u32>, keys: u32) {
     }
 }
 
-#[cfg(unix)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_entries_pass_to_the_next_process_and_the_old_one_can_only_read() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = node(&authority(), "lb-1", &[]);
-    let processes = [0, 1].map(|_| Cluster::new(config.clone()).unwrap());
-    let [old, new] = processes.each_ref().map(|process| process.map("prices").unwrap());
-    processes[0].take_over(dir.path().join("upgrade")).await.unwrap();
-    processes[0].wait_synced(LIMIT).await.unwrap();
-    fill(&old, 2_000);
-    processes[1].take_over(dir.path().join("upgrade")).await.unwrap();
-    processes[1].wait_synced(LIMIT).await.unwrap();
-    assert!(matches!(old.insert("late", &1), Err(phalanx::Error::NotRunning)));
-    assert_eq!((old.len(), new.len()), (2_000, 2_000));
-}
-
 mod slow {
     use super::*;
 
@@ -66,5 +50,21 @@ mod slow {
         joiner.start().await.unwrap();
         joiner.wait_synced(LIMIT).await.unwrap();
         assert_eq!(prices.len(), 10_000);
+    }
+
+    #[cfg(unix)]
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_entries_pass_to_the_next_process_and_the_old_one_can_only_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = node(&authority(), "lb-1", &[]);
+        let processes = [0, 1].map(|_| Cluster::new(config.clone()).unwrap());
+        let [old, new] = processes.each_ref().map(|process| process.map("prices").unwrap());
+        processes[0].take_over(dir.path().join("upgrade")).await.unwrap();
+        processes[0].wait_synced(LIMIT).await.unwrap();
+        fill(&old, 2_000);
+        processes[1].take_over(dir.path().join("upgrade")).await.unwrap();
+        processes[1].wait_synced(LIMIT).await.unwrap();
+        assert!(matches!(old.insert("late", &1), Err(phalanx::Error::NotRunning)));
+        assert_eq!((old.len(), new.len()), (2_000, 2_000));
     }
 }

@@ -21,40 +21,6 @@ fn assert_once(lines: &Lines, parts: &[&str]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_names_each_node_and_balancer_that_it_waits_for() {
-    let (lines, _kept) = Lines::keep_at(Level::DEBUG);
-    let (mut nodes, fleets) = fleets(3).await;
-    let balancer = fleets[0].balancer("haproxy");
-    let requests: Vec<_> = (0..5).map(|_| fleets[1].opened("web-1")).collect();
-    let _lost = fleets[2].opened("web-1");
-    fleets[0].drains().start("web-1", order()).unwrap();
-    assert_once(&lines, &["a drain waits", "n0/haproxy", "unknown, because it does not answer"]);
-
-    let mut report = BalancerView::default();
-    report.carried.insert("web-1".into(), Carried::default());
-    balancer.report_all(report.clone());
-    report.lingering.insert("web-1".into(), "sticky clients get through".into());
-    for request in requests {
-        balancer.report_all(report.clone());
-        sleep(secs(2)).await;
-        drop(request);
-    }
-    assert_once(&lines, &["a drain waits", "n0/haproxy", "has not shown that it obeys"]);
-    assert_once(&lines, &["a drain waits", "n0/haproxy", "sticky clients get through"]);
-    assert_once(&lines, &["a drain waits", "web-1", "at=\"n1\"", "connections are open"]);
-
-    balancer.report([("web-1".into(), Carried { open: 0, obeys: true })].into());
-    nodes.crash(2);
-    fleets[0].drains().wait_drained("web-1", secs(300)).await.unwrap();
-    fleets[0].drains().cancel("web-1").unwrap();
-    assert_once(&lines, &["a drain no longer waits", "at=\"n1\""]);
-    assert_once(&lines, &["a drain waits", "at=\"n2\"", "the node is gone"]);
-    assert_once(&lines, &["a drain waits", "at=\"n2\"", "has never confirmed"]);
-    assert_once(&lines, &["a drain is complete"]);
-    assert_once(&lines, &["a drain was cancelled"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_drain_that_the_floor_holds_names_the_pool() {
     let (lines, _kept) = Lines::keep_at(Level::DEBUG);
     let nodes = TestCluster::start(1).await.unwrap();
@@ -129,4 +95,42 @@ async fn repeated_hand_offs_name_their_silent_relay_once() {
     sleep(secs(5)).await;
     assert_once(&lines, &["a hand-off", "is repeated", "relay=n1", "next=n1", "the ack is overdue"]);
     assert_once(&lines, &["a hand-off", "is left to gossip", "relay=n1", "all its attempts"]);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_names_each_node_and_balancer_that_it_waits_for() {
+        let (lines, _kept) = Lines::keep_at(Level::DEBUG);
+        let (mut nodes, fleets) = fleets(3).await;
+        let balancer = fleets[0].balancer("haproxy");
+        let requests: Vec<_> = (0..5).map(|_| fleets[1].opened("web-1")).collect();
+        let _lost = fleets[2].opened("web-1");
+        fleets[0].drains().start("web-1", order()).unwrap();
+        assert_once(&lines, &["a drain waits", "n0/haproxy", "unknown, because it does not answer"]);
+
+        let mut report = BalancerView::default();
+        report.carried.insert("web-1".into(), Carried::default());
+        balancer.report_all(report.clone());
+        report.lingering.insert("web-1".into(), "sticky clients get through".into());
+        for request in requests {
+            balancer.report_all(report.clone());
+            sleep(secs(2)).await;
+            drop(request);
+        }
+        assert_once(&lines, &["a drain waits", "n0/haproxy", "has not shown that it obeys"]);
+        assert_once(&lines, &["a drain waits", "n0/haproxy", "sticky clients get through"]);
+        assert_once(&lines, &["a drain waits", "web-1", "at=\"n1\"", "connections are open"]);
+
+        balancer.report([("web-1".into(), Carried { open: 0, obeys: true })].into());
+        nodes.crash(2);
+        fleets[0].drains().wait_drained("web-1", secs(300)).await.unwrap();
+        fleets[0].drains().cancel("web-1").unwrap();
+        assert_once(&lines, &["a drain no longer waits", "at=\"n1\""]);
+        assert_once(&lines, &["a drain waits", "at=\"n2\"", "the node is gone"]);
+        assert_once(&lines, &["a drain waits", "at=\"n2\"", "has never confirmed"]);
+        assert_once(&lines, &["a drain is complete"]);
+        assert_once(&lines, &["a drain was cancelled"]);
+    }
 }

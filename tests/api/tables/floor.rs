@@ -51,30 +51,6 @@ async fn a_node_checks_a_pool_itself_once_the_verdicts_leave_too_little() -> Res
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_held_drain_names_its_holder_and_ends_once_there_is_room() -> Result<(), Error> {
-    let nodes = TestCluster::start(2).await?;
-    let fleets = with_floor(&nodes);
-    drop(fleets[1].opened("web-1")); // a program that counts its requests
-    for name in &WEB[..2] {
-        fleets[0].drains().start(name, order())?;
-        fleets[0].drains().wait_drained(name, secs(10)).await?;
-    }
-    let changes = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let seen = std::sync::Arc::clone(&changes);
-    fleets[0].drains().on_change(move |change| seen.lock().unwrap().push(format!("{change:?}")));
-    fleets[0].drains().start("web-3", order())?;
-    let late = fleets[0].drains().wait_drained("web-3", secs(120)).await.unwrap_err().to_string();
-    assert!(late.contains("pool web is at its floor") && fleets[1].takes_requests("web-3"), "{late}");
-    assert!(
-        changes.lock().unwrap().iter().all(|change| !change.contains("done: true")),
-        "not even for a moment"
-    );
-    fleets[1].drains().cancel("web-1")?;
-    assert_eq!(fleets[0].drains().wait_drained("web-3", secs(10)).await?.state, DrainState::Drained);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn reports_on_different_services_of_one_name_give_no_verdict() -> Result<(), Error> {
     let nodes = TestCluster::start(2).await?;
     let tables = attached(&nodes, HealthTable::attach);
@@ -109,6 +85,30 @@ mod slow {
                 check([(at, &tables[at])].into_iter(), &names, |at, _| at != 0).await;
             }
         }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_held_drain_names_its_holder_and_ends_once_there_is_room() -> Result<(), Error> {
+        let nodes = TestCluster::start(2).await?;
+        let fleets = with_floor(&nodes);
+        drop(fleets[1].opened("web-1")); // a program that counts its requests
+        for name in &WEB[..2] {
+            fleets[0].drains().start(name, order())?;
+            fleets[0].drains().wait_drained(name, secs(10)).await?;
+        }
+        let changes = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+        let seen = std::sync::Arc::clone(&changes);
+        fleets[0].drains().on_change(move |change| seen.lock().unwrap().push(format!("{change:?}")));
+        fleets[0].drains().start("web-3", order())?;
+        let late = fleets[0].drains().wait_drained("web-3", secs(120)).await.unwrap_err().to_string();
+        assert!(late.contains("pool web is at its floor") && fleets[1].takes_requests("web-3"), "{late}");
+        assert!(
+            changes.lock().unwrap().iter().all(|change| !change.contains("done: true")),
+            "not even for a moment"
+        );
+        fleets[1].drains().cancel("web-1")?;
+        assert_eq!(fleets[0].drains().wait_drained("web-3", secs(10)).await?.state, DrainState::Drained);
         Ok(())
     }
 }

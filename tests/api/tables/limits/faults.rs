@@ -10,16 +10,6 @@ const QUOTA: Rate = Rate::per_day(20);
 /// The time in which a death is declared, in milliseconds.
 pub(super) const DETECTION: u64 = 20_000;
 
-#[tokio::test(start_paused = true)]
-async fn lost_packets_cost_no_token() {
-    let mut fleet = Balancers::start(4).await;
-    fleet.wait = Some(Duration::from_millis(250));
-    fleet.network.lose(5);
-    for rate in [QUOTA, QUOTA.strict()] {
-        assert_eq!(fleet.clients(40, 1, rate).await, [20; 12], "{rate}");
-    }
-}
-
 mod slow {
     use super::*;
 
@@ -104,5 +94,15 @@ mod slow {
         assert_eq!(fleet.clients(6, 1, QUOTA).await, [6; 12]);
         pause(DETECTION).await;
         assert_eq!(fleet.clients(20, 1, QUOTA).await, [6; 12]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_packets_cost_no_token() {
+        let mut fleet = Balancers::start(4).await;
+        fleet.wait = Some(Duration::from_millis(250));
+        fleet.network.lose(5);
+        for rate in [QUOTA, QUOTA.strict()] {
+            assert_eq!(fleet.clients(40, 1, rate).await, [20; 12], "{rate}");
+        }
     }
 }

@@ -10,35 +10,6 @@ use super::{
 
 const QUOTA: Rate = Rate::per_day(40).strict();
 
-#[tokio::test(start_paused = true)]
-async fn each_crash_halves_what_is_left_until_the_node_returns() {
-    let mut fleet = Balancers::in_zones(2, 2).await;
-    assert_eq!(fleet.clients(8, 1, QUOTA).await, [8; 12]);
-    for (place, half) in [(0, 16), (1, 8)] {
-        fleet.kill(place);
-        pause(DETECTION).await;
-        assert_eq!(fleet.clients(20, 1, QUOTA).await, [half; 12]);
-        assert!(fleet.at(0).stats().unanswered > 0, "the keys had tokens left");
-        fleet.add(place, &format!("n{place}")).await;
-        pause(10_000).await;
-    }
-    assert_eq!(fleet.clients(20, 1, QUOTA).await, [8; 12]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_restart_during_a_failure_does_not_renew_the_half() {
-    let mut fleet = Balancers::start(3).await;
-    fleet.kill(0);
-    pause(DETECTION).await;
-    let before = fleet.clients(30, 1, QUOTA).await;
-    assert!(before.contains(&20) && before.iter().all(|passed| [20, 30].contains(passed)), "{before:?}");
-    fleet.stop(1).await;
-    fleet.add(1, "n1").await;
-    pause(1_000).await;
-    let after = fleet.clients(30, 1, QUOTA).await;
-    assert!(before.iter().zip(&after).all(|(before, after)| *before == 30 || *after == 0), "{after:?}");
-}
-
 mod slow {
     use super::*;
 
@@ -87,5 +58,34 @@ mod slow {
         }
         pause(1_000).await;
         assert_eq!(denied(QUOTA).await, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_during_a_failure_does_not_renew_the_half() {
+        let mut fleet = Balancers::start(3).await;
+        fleet.kill(0);
+        pause(DETECTION).await;
+        let before = fleet.clients(30, 1, QUOTA).await;
+        assert!(before.contains(&20) && before.iter().all(|passed| [20, 30].contains(passed)), "{before:?}");
+        fleet.stop(1).await;
+        fleet.add(1, "n1").await;
+        pause(1_000).await;
+        let after = fleet.clients(30, 1, QUOTA).await;
+        assert!(before.iter().zip(&after).all(|(before, after)| *before == 30 || *after == 0), "{after:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_crash_halves_what_is_left_until_the_node_returns() {
+        let mut fleet = Balancers::in_zones(2, 2).await;
+        assert_eq!(fleet.clients(8, 1, QUOTA).await, [8; 12]);
+        for (place, half) in [(0, 16), (1, 8)] {
+            fleet.kill(place);
+            pause(DETECTION).await;
+            assert_eq!(fleet.clients(20, 1, QUOTA).await, [half; 12]);
+            assert!(fleet.at(0).stats().unanswered > 0, "the keys had tokens left");
+            fleet.add(place, &format!("n{place}")).await;
+            pause(10_000).await;
+        }
+        assert_eq!(fleet.clients(20, 1, QUOTA).await, [8; 12]);
     }
 }
