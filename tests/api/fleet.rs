@@ -11,11 +11,15 @@ use phalanx::{
     Cluster, Error,
     lb::{Backend, BackendState, Balancer, Carried, Change, Drain, DrainState, Fleet, Health},
 };
+use tokio::sync::Mutex;
 
 use crate::support::{
     nodes::{authority, fleet},
     wait::until,
 };
+
+/// These tests take turns. Together, their nodes would exceed a hard limit of 256 open files.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 fn attached(nodes: &[Cluster]) -> Vec<Fleet> {
     nodes.iter().map(|node| Fleet::attach(node).unwrap()).collect()
@@ -31,6 +35,7 @@ fn has(balancer: &Balancer, backend: &str, open: u64) {
 
 #[tokio::test]
 async fn whatever_speaks_against_a_backend_keeps_requests_from_it_at_all_nodes() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 2).await;
     let fleets = attached(&nodes);
     let state = |state| fleets.iter().all(|fleet| fleet.view("web-1").state == state);
@@ -68,6 +73,7 @@ async fn whatever_speaks_against_a_backend_keeps_requests_from_it_at_all_nodes()
 
 #[tokio::test]
 async fn a_drain_is_done_with_the_last_request_of_programs_and_balancers() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 3).await;
     let fleets = attached(&nodes);
     let request = fleets[0].opened("web-1");
@@ -96,6 +102,7 @@ async fn a_drain_is_done_with_the_last_request_of_programs_and_balancers() {
 
 #[tokio::test]
 async fn changes_of_any_table_are_told_in_order() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 2).await;
     let fleets = attached(&nodes);
     let mut changes = fleets[0].changes();
@@ -116,6 +123,7 @@ async fn changes_of_any_table_are_told_in_order() {
 
 #[tokio::test]
 async fn the_list_takes_an_address_alone_and_leaves_out_what_is_none() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 2).await;
     let reader = Fleet::attach(&nodes[1]).unwrap();
     nodes[0].broadcast("backend", "web-4", "10.0.0.4:80").unwrap();
@@ -145,6 +153,7 @@ async fn the_list_takes_an_address_alone_and_leaves_out_what_is_none() {
 
 #[tokio::test]
 async fn requests_that_fail_at_one_node_keep_the_others_from_the_backend() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 2).await;
     let fleets = attached(&nodes);
     (0..3).for_each(|_| fleets[0].opened("web-1").failed());
@@ -163,6 +172,7 @@ async fn requests_that_fail_at_one_node_keep_the_others_from_the_backend() {
 
 #[tokio::test]
 async fn after_requests_have_succeeded_one_failure_does_not_reopen_a_circuit() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 1).await;
     let fleet = Fleet::attach(&nodes[0]).unwrap();
     (0..4).for_each(|_| fleet.opened("web-1").failed());
@@ -174,6 +184,7 @@ async fn after_requests_have_succeeded_one_failure_does_not_reopen_a_circuit() {
 
 #[tokio::test]
 async fn a_check_is_made_where_it_is_due_and_its_error_is_the_reason() {
+    let _turn = TURN.lock().await;
     let nodes = fleet(&authority(), 3).await;
     let fleets = attached(&nodes);
     let checks = AtomicUsize::new(0);

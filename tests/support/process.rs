@@ -85,7 +85,7 @@ pub(crate) fn without_settings(command: &mut Command) -> &mut Command {
     command
 }
 
-/// Raises the soft limit of open files to Linux's usual 1,024. The nodes of eight tests exceed the 256 of macOS.
+/// Raises the soft limit of open files to Linux's usual 1,024. The nodes of eight tests come close to the 256 of macOS.
 #[cfg(unix)]
 pub(crate) fn allow_open_files() {
     use rustix::process::{Resource, getrlimit, setrlimit};
