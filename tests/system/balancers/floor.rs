@@ -93,7 +93,10 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
         holders.push("pingora");
     }
     let is_named = |refusal: String| {
-        holders.iter().all(|node| refusal.contains(&format!("at {node}, the order is held")))
+        let Some((places, _)) = refusal.rsplit_once(", the order is held") else { return false };
+        let Some((awaited, named)) = places.split_once("; at ") else { return false };
+        let named = if named == "each of them" { awaited } else { named };
+        holders.iter().all(|node| named.contains(node))
     };
     until("every holder is named", || {
         is_named(site.desk.fails(operator, &["drain", "web-2", "--wait", "1"], 1))
