@@ -187,7 +187,12 @@ async fn an_haproxy_in_a_container_has_stopped_only_once_its_processes_are_gone(
     without_master(&mut host);
     start(&mut host).await;
     let request = host.open_request(0).await;
-    assert!(Command::new("kill").arg("-USR1").args(host.program.children()).status().unwrap().success());
+    // The signal is repeated, because a master that is executing itself after its start may miss it.
+    until("HAProxy stops listening", || {
+        assert!(Command::new("kill").arg("-USR1").args(host.program.children()).status().unwrap().success());
+        std::net::TcpStream::connect(host.program.front).is_err()
+    })
+    .await;
     host.is_unknown("web-1", "HAProxy does not answer");
     request.finish().await;
     host.drain(&["web-1", "--strict"], &[0]).await;
