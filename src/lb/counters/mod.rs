@@ -366,6 +366,13 @@ impl Counters {
     }
 }
 
+/// Refuses a local write that the table could not read.
+fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    let expected = r#"{"value":12}, as phalanx::lb::CounterPart has it"#;
+    record_check::reads::<CounterPart>(value)
+        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
+}
+
 #[cfg(test)]
 #[cfg(feature = "testing")]
 mod tests {
@@ -391,11 +398,4 @@ mod tests {
         fleet.until("the last count arrives", |_| there.sum("c") == 7).await;
         assert_eq!(there.sum("b"), 0);
     }
-}
-
-/// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    let expected = r#"{"value":12}, as phalanx::lb::CounterPart has it"#;
-    record_check::reads::<CounterPart>(value)
-        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

@@ -14,7 +14,7 @@ enum Shape {
     Unit,
     Newtype(SocketAddr),
     Tuple(i64, f32),
-    Struct { text: Option<String>, bytes: Bytes, list: Vec<bool>, map: BTreeMap<u32, ()> },
+    Struct { text: Option<String>, bytes: Bytes, list: Vec<bool>, map: BTreeMap<u32, u32> },
 }
 
 fn shapes(len: u32) -> Vec<Shape> {
@@ -22,7 +22,7 @@ fn shapes(len: u32) -> Vec<Shape> {
         text: (len > 0).then(|| "x".repeat(len as usize)),
         bytes: vec![0xc1; len as usize].into(),
         list: (0..len).map(|at| at % 2 == 0).collect(),
-        map: (0..len).map(|key| (key, ())).collect(),
+        map: (0..len).map(|key| (key, len - key)).collect(),
     };
     let address = "[2001:db8::7]:443".parse().unwrap();
     vec![Shape::Unit, Shape::Newtype(address), Shape::Tuple(-i64::from(len), 0.5), of_len]
