@@ -9,6 +9,7 @@ use phalanx::{
 };
 use tempfile::TempDir;
 
+use crate::fleet::TURN;
 use crate::support::{
     nodes::{authority, node},
     wait::{LIMIT, Wait, until},
@@ -86,6 +87,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_waits_for_the_requests_of_each_replaced_process() {
+    let _turn = TURN.lock().await;
     let site = Site::new().await;
     let first = site.serve().await;
     let old_download = first.pick("web-1");
@@ -118,6 +120,7 @@ async fn a_drain_waits_for_the_requests_of_each_replaced_process() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_process_that_does_not_count_holds_a_drain_until_it_stops() {
+    let _turn = TURN.lock().await;
     let site = Site::new().await;
     let old = Cluster::new(site.config.clone()).unwrap();
     let old_fleet = Fleet::attach(&old).unwrap();
@@ -135,6 +138,7 @@ async fn a_replaced_process_that_does_not_count_holds_a_drain_until_it_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_learns_of_its_hand_over_however_many_events_wait() {
+    let _turn = TURN.lock().await;
     let site = Site::new().await;
     let old = site.serve().await;
     let mut events = old.cluster.events();
@@ -150,6 +154,7 @@ async fn a_process_learns_of_its_hand_over_however_many_events_wait() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saved_state_serves_when_no_peer_answers_if_it_was_whole() {
+    let _turn = TURN.lock().await;
     let mut site = Site::new().await;
     site.drain("web-2");
     site.config.state_dir = Some(site.dir.path().join("state"));
@@ -178,6 +183,7 @@ async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
 
     use crate::support::nodes::Weights;
 
+    let _turn = TURN.lock().await;
     let site = Site::new().await;
     let Program { cluster, fleet, .. } = &site.operator;
     let weights = Weights::of_type(cluster, phalanx::StateType::per_node("weights"));

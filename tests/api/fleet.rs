@@ -18,8 +18,8 @@ use crate::support::{
     wait::until,
 };
 
-/// These tests take turns. Together, their nodes would exceed a hard limit of 256 open files.
-static TURN: Mutex<()> = Mutex::const_new(());
+/// These tests and those of `embedding` take turns. Together, their nodes would exceed a hard limit of 256 open files.
+pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
 
 fn attached(nodes: &[Cluster]) -> Vec<Fleet> {
     nodes.iter().map(|node| Fleet::attach(node).unwrap()).collect()
