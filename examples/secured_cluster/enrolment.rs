@@ -68,7 +68,9 @@ impl Story {
         let issuer = authority.create_issuer("local", &address, Validity::days(400))?;
         let members = self.nodes.iter().filter(|(name, _)| self.alive.contains(name));
         let mut config = Config::default();
-        (config.enabled, config.bind_address, config.bind_port) = (true, [127, 0, 0, 1].into(), 0);
+        config.enabled = true;
+        config.bind_address = [127, 0, 0, 1].into();
+        config.bind_port = 0;
         config.seeds = members.take(2).map(|(_, port)| format!("127.0.0.1:{port}")).collect();
         config.identity = Some(authority.issue(&NodeId::new(ISSUER)?)?.with_crl_pem(&authority.crl_pem())?);
         config.state_dir = Some(self.dir.join(ISSUER));

@@ -27,11 +27,14 @@ fn numbered() -> (Stats, Levels) {
         last
     };
     let mut zone = ZoneStats::default();
-    (zone.alive_count, zone.suspected_count) = (next() as usize, next() as usize);
-    (zone.dead_count, zone.left_count) = (next() as usize, next() as usize);
+    zone.alive_count = next() as usize;
+    zone.suspected_count = next() as usize;
+    zone.dead_count = next() as usize;
+    zone.left_count = next() as usize;
     let mut identity = IdentityStats::default();
-    (identity.looks, identity.renewals, identity.failed_renewals) =
-        (next().into(), next().into(), next().into());
+    identity.looks = next().into();
+    identity.renewals = next().into();
+    identity.failed_renewals = next().into();
     identity.revocation_lists = vec![ListStats::new("01".into(), next() as usize, None)];
     let stats = Stats {
         status: Status::Running,

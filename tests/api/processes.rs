@@ -418,7 +418,8 @@ fn impatient() {
             let address = reserved_udp_port();
             let mut config = node(&authority(), "lb", &[]);
             config.seeds = vec![silent.local_addr().unwrap().to_string()];
-            (config.bind_address, config.bind_port) = (address.ip(), address.port());
+            config.bind_address = address.ip();
+            config.bind_port = address.port();
             let cluster = Cluster::new(config).unwrap();
             for turns in (0..40).cycle().take(400) {
                 let waited = async {

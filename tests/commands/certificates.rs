@@ -135,7 +135,8 @@ fn issuer(name: &str, end: SystemTime, above: Option<&Issuer>) -> Issuer {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    (params.not_before, params.not_after) = ((end - 365 * 24 * HOUR).into(), end.into());
+    params.not_before = (end - 365 * 24 * HOUR).into();
+    params.not_after = end.into();
     let key = KeyPair::generate().unwrap();
     match above {
         None => CertifiedIssuer::self_signed(params, key).unwrap(),
@@ -154,7 +155,8 @@ async fn an_authority_that_ends_soon_is_reported_by_doctor_and_by_the_node() {
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI("spiffe://edge/node/lb-1".try_into().unwrap())];
         params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
-        (params.not_before, params.not_after) = ((now() - HOUR).into(), later.into());
+        params.not_before = (now() - HOUR).into();
+        params.not_after = later.into();
         let key = KeyPair::generate().unwrap();
         let chain = params.signed_by(&key, issuer).unwrap().pem() + &issuer.pem();
         let desk = Desk::new();

@@ -51,7 +51,8 @@ async fn zones(desk: &Desk, checks: &str) -> (Vec<Agent>, Vec<(Cluster, Fleet)>)
         desk.configure(&format!("agent-{zone}"), &cluster, checks);
         agents.push(desk.start_configured(&format!("agent-{zone}")).await);
         let mut config = config(desk.authority.issue(&id(&format!("lb-{zone}"))).unwrap(), &[]);
-        (config.seeds, config.zone) = (vec![agents[0].address.clone()], Some(zone.into()));
+        config.seeds = vec![agents[0].address.clone()];
+        config.zone = Some(zone.into());
         let node = started(config).await;
         let fleet = Fleet::attach(&node).unwrap();
         balancers.push((node, fleet));

@@ -71,7 +71,8 @@ fn identity_of(shown: &Certificate, issuers: &[&Mint], roots: &[&Mint]) -> Resul
 }
 
 fn expired(authority: &mut CertificateParams) {
-    (authority.not_before, authority.not_after) = (date_time_ymd(2016, 1, 1), date_time_ymd(2026, 1, 1));
+    authority.not_before = date_time_ymd(2016, 1, 1);
+    authority.not_after = date_time_ymd(2026, 1, 1);
 }
 
 #[tokio::test]

@@ -180,7 +180,9 @@ fn fast_detection_contradicts_what_it_sets() {
     assert_eq!(told(&with(|c| c.fast_detection = true)), [""; 0]);
     let config = with(|c| {
         c.fast_detection = true;
-        (c.ping_interval, c.ping_timeout, c.suspicion_mult) = (ms(900), ms(300), 2);
+        c.ping_interval = ms(900);
+        c.ping_timeout = ms(300);
+        c.suspicion_mult = 2;
     });
     let said = |key: &str| format!("{key}: fast-detection = true sets it; leave one of the two out");
     let expected = ["ping-interval-ms = 900", "ping-timeout-ms = 300", "suspicion-mult = 2"].map(said);
@@ -252,19 +254,31 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
 #[test]
 fn the_bounds_themselves_are_allowed() {
     let low = with(|c| {
-        (c.gossip_interval, c.push_pull_interval, c.ping_timeout, c.ping_interval) =
-            (ms(1), ms(1), ms(1), ms(2));
-        (c.dead_node_reclaim, c.tombstone_ttl) = (ms(1), ms(1));
-        (c.gossip_fanout, c.max_batch_size, c.ping_req_count, c.suspicion_mult, c.max_connections) =
-            (1, 1, 0, 1, 1);
+        c.gossip_interval = ms(1);
+        c.push_pull_interval = ms(1);
+        c.ping_timeout = ms(1);
+        c.ping_interval = ms(2);
+        c.dead_node_reclaim = ms(1);
+        c.tombstone_ttl = ms(1);
+        c.gossip_fanout = 1;
+        c.max_batch_size = 1;
+        c.ping_req_count = 0;
+        c.suspicion_mult = 1;
+        c.max_connections = 1;
     });
     assert_eq!(told(&low), [""; 0]);
     let high = with(|c| {
-        (c.gossip_interval, c.push_pull_interval, c.ping_interval) = (DAY, DAY, DAY);
+        c.gossip_interval = DAY;
+        c.push_pull_interval = DAY;
+        c.ping_interval = DAY;
         c.ping_timeout = ms(86_399_999);
-        (c.dead_node_reclaim, c.tombstone_ttl) = (YEAR, YEAR);
-        (c.gossip_fanout, c.max_batch_size, c.ping_req_count) = (64, 10_000, 64);
-        (c.suspicion_mult, c.max_connections) = (100, 65_536);
+        c.dead_node_reclaim = YEAR;
+        c.tombstone_ttl = YEAR;
+        c.gossip_fanout = 64;
+        c.max_batch_size = 10_000;
+        c.ping_req_count = 64;
+        c.suspicion_mult = 100;
+        c.max_connections = 65_536;
         c.zone = Some("z".repeat(64));
         c.tags = BTreeMap::from([("k".into(), "v".repeat(4095))]);
         c.node_id = "n".repeat(128);
@@ -297,7 +311,9 @@ fn tls_given_in_part_names_what_is_missing() {
         ]
     );
     let config = with(|c| {
-        (c.enabled, c.tls.ca, c.tls.cert) = (true, Some("ca.pem".into()), Some("cert.pem".into()));
+        c.enabled = true;
+        c.tls.ca = Some("ca.pem".into());
+        c.tls.cert = Some("cert.pem".into());
     });
     assert_eq!(
         told(&config),
@@ -313,7 +329,9 @@ fn tls_given_in_part_names_what_is_missing() {
 fn a_config_that_is_not_enabled_reads_no_file() {
     let config = with(|c| {
         let missing = Some("/does/not/exist".into());
-        (c.tls.ca, c.tls.cert, c.tls.key) = (missing.clone(), missing.clone(), missing);
+        c.tls.ca = missing.clone();
+        c.tls.cert = missing.clone();
+        c.tls.key = missing;
     });
     assert!(config.check().unwrap().identity.is_none());
 }
@@ -418,8 +436,9 @@ mod with_an_authority {
         std::fs::write(dir.path().join("list.pem"), authority.crl_pem()).unwrap();
         let mut config = enabled(None);
         let file = |name: &str| Some(dir.path().join(name));
-        (config.tls.ca, config.tls.cert, config.tls.key) =
-            (file("ca.pem"), file("cert.pem"), file("key.pem"));
+        config.tls.ca = file("ca.pem");
+        config.tls.cert = file("cert.pem");
+        config.tls.key = file("key.pem");
         config.tls.crl = file("list.pem");
         assert_eq!(config.check().unwrap().node_id.as_str(), "lb-1");
 

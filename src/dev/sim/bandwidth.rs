@@ -160,7 +160,9 @@ impl World {
             // The opening stays, since the peer learns of a stream even from its reset.
             backlog.parcels.retain(|parcel| matches!(parcel, Parcel::Open));
             backlog.parcels.push_back(Parcel::Reset);
-            (backlog.len, backlog.passed, backlog.unreported) = (backlog.parcels.len(), 0, 0);
+            backlog.len = backlog.parcels.len();
+            backlog.passed = 0;
+            backlog.unreported = 0;
         }
     }
 
@@ -191,7 +193,8 @@ impl World {
     fn fill_packet(&mut self, lane_key: LaneKey) -> usize {
         let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) else { return 0 };
         let len = backlog.len.min(DATAGRAM_MAX);
-        (backlog.len, backlog.passed) = (backlog.len - len, backlog.passed + len);
+        backlog.len -= len;
+        backlog.passed += len;
         let mut whole = Vec::new();
         while backlog.parcels.front().is_some_and(|first| first.len() <= backlog.passed) {
             whole.extend(backlog.parcels.pop_front().inspect(|first| backlog.passed -= first.len()));

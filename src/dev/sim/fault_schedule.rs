@@ -52,7 +52,8 @@ impl World {
                 at += self.rng.u64(1..seconds * 2_000);
             }
         }
-        (self.calm, self.joins_left) = (false, JOINS_MAX);
+        self.calm = false;
+        self.joins_left = JOINS_MAX;
         self.note(&"world", &format!("troubles: {drawn:?}"));
         self.at(span, Step::Fault(Planned::End));
     }

@@ -77,7 +77,8 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
     world.checked = false; // the checkers of each step assume that no record is learnt twice
     let is_short = !world.seed.is_multiple_of(3);
     if is_short {
-        (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (SHORT_DAY, SHORT_DAY * 2);
+        world.settings.tombstone_ttl = SHORT_DAY;
+        world.settings.dead_node_reclaim = SHORT_DAY * 2;
     }
     world.zones = Zones::drawn(world.seed, world.link);
     let witness = world.start(nodes).swap_remove(0);

@@ -39,7 +39,8 @@ impl Trace {
     }
 
     pub(crate) fn print_all(&mut self) {
-        (self.whole, self.on) = (true, true);
+        self.whole = true;
+        self.on = true;
     }
 
     pub(crate) fn is_whole(&self) -> bool {

@@ -42,7 +42,8 @@ struct Pods<'a> {
 /// If a key is lost or comes back.
 pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes> {
     world.checked = false;
-    (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (DAY, DAY);
+    world.settings.tombstone_ttl = DAY;
+    world.settings.dead_node_reclaim = DAY;
     let mut pods = Pods { world, hosts: Vec::new(), keys: BTreeSet::new() };
     pods.hosts = (0..nodes).map(|host| pods.start(host, None)).collect();
     pods.world.run(DAY / 4);
@@ -104,7 +105,8 @@ impl Pods<'_> {
         self.world.stop_process(old);
         // The world keeps every process, and a year of cores would not fit in memory.
         let process = &mut self.world.procs[old];
-        (process.core, process.record) = (fixtures::core_with("ended", |_| ()), OutputLog::default());
+        process.core = fixtures::core_with("ended", |_| ());
+        process.record = OutputLog::default();
         self.hosts[host] = self.start(host, saved);
     }
 

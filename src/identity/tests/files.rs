@@ -126,8 +126,8 @@ fn a_node_does_not_start_where_its_own_roots_refuse_it() {
     assert!(error.contains("no certificate authority trusted here issued it"), "{error}");
     // Other authorities may issue certificates that outlive them.
     let mut params = CertificateParams::default();
-    (params.is_ca, params.not_after) =
-        (IsCa::Ca(BasicConstraints::Unconstrained), rcgen::date_time_ymd(2020, 1, 1));
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let over = Anything(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap());
     let error =
         over.identity(|_| {}).check_usable(Policy::default(), clock::wall_now()).unwrap_err().to_string();

@@ -33,7 +33,8 @@ fn trusting(authorities: &[&Anything]) -> Trust {
 
 fn until(year: i32) -> impl FnOnce(&mut CertificateParams) {
     move |authority| {
-        (authority.not_before, authority.not_after) = (date_time_ymd(2016, 1, 1), date_time_ymd(year, 1, 1));
+        authority.not_before = date_time_ymd(2016, 1, 1);
+        authority.not_after = date_time_ymd(year, 1, 1);
     }
 }
 

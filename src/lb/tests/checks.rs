@@ -119,7 +119,8 @@ fn of_two_checkers_that_disagree_one_writes_again_at_most() {
             let found = if at == 0 { Health::healthy() } else { Health::unhealthy("no route") };
             tables[at].report("b", found, 1, &mut quiet());
             for write in tables[at].take_writes(Moment::ZERO) {
-                (version, written) = (version + 1, written + 1);
+                version += 1;
+                written += 1;
                 for table in &mut tables {
                     tell(table, &write, version, at);
                 }

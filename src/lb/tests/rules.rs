@@ -52,7 +52,8 @@ pub(super) fn but(live: &Live, nodes: &[usize], standing: Liveness, is_recent: b
     let mut live = live.clone();
     for number in nodes {
         let peer = live.nodes.get_mut(&id(*number)).unwrap();
-        (peer.standing, peer.is_recent) = (standing, is_recent);
+        peer.standing = standing;
+        peer.is_recent = is_recent;
     }
     Arc::new(live)
 }
@@ -136,7 +137,8 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     assert_eq!(say(&mut table, 2, 2, Health::unhealthy("down")), Unhealthy);
     let mut back = Live::clone(&all);
     let peer = back.nodes.get_mut(&id(1)).unwrap();
-    (peer.returns, peer.is_recent) = (1, true);
+    peer.returns = 1;
+    peer.is_recent = true;
     table.set_live(Arc::new(back), Moment::ZERO, &mut quiet());
     assert_eq!(table.status("b").status, Unhealthy, "it has not checked since");
     // The node that was away says so itself: nobody need have seen that.

@@ -178,7 +178,8 @@ fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
     let (mut rival, mut trials) = (StreamId(100), 0);
     let lost_at = (1..200).find(|second| {
         if rival == first || a.running_exchanges().all(|stream| *stream != rival) {
-            (rival, trials) = (StreamId(rival.0 + 2), trials + 1);
+            rival = StreamId(rival.0 + 2);
+            trials += 1;
             open_from(&mut a, "c", rival, second * 1_000);
         }
         // The honest peer is no faster.

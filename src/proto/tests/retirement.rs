@@ -162,7 +162,8 @@ fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_w
 fn nothing_is_retired_while_a_member_speaks_only_wire_version_1() {
     let mut cluster = cluster(3);
     cluster.cores[2] = crate::proto::testing::support::core_with("n2", |config| {
-        (config.versions, config.epoch) = ((1, 1), config.epoch + 1);
+        config.versions = (1, 1);
+        config.epoch += 1;
     });
     for run in 0..5 {
         cluster.rejoin(1, 0);

@@ -107,7 +107,8 @@ impl World {
         world.cores.iter_mut().for_each(|core| core.handle_timeout(at(2)));
         world.pass();
         assert!(world.is_agreed());
-        (world.ms, world.exploring) = (BEGIN_MS, true);
+        world.ms = BEGIN_MS;
+        world.exploring = true;
         world
     }
 

@@ -13,7 +13,8 @@ const WEB: [&str; 4] = ["web-1", "web-2", "web-3", "web-4"];
 
 fn with_floor(nodes: &TestCluster) -> Vec<Fleet> {
     let mut rules = FleetRules::default();
-    (rules.min_ready.health, rules.min_ready.orders) = (MinReady::percent(50), MinReady::percent(50));
+    rules.min_ready.health = MinReady::percent(50);
+    rules.min_ready.orders = MinReady::percent(50);
     let fleets = attached(nodes, |node| Fleet::attach_with(node, rules.clone()));
     for fleet in &fleets {
         fleet.set_pools([("web", WEB)]);
@@ -56,7 +57,8 @@ async fn reports_on_different_services_of_one_name_give_no_verdict() -> Result<(
     let tables = attached(&nodes, HealthTable::attach);
     for (table, last) in tables.iter().zip([1, 2]) {
         let mut health = Health::unhealthy("connection refused");
-        (health.pool, health.address) = (Some("web".into()), Some(([10, 0, 0, last], 80).into()));
+        health.pool = Some("web".into());
+        health.address = Some(([10, 0, 0, last], 80).into());
         table.report("srv1", health)?;
     }
     nodes.until("both have arrived", |_| tables[0].status("srv1").opinions.len() == 2).await;

@@ -138,7 +138,8 @@ mod slow {
         for (rule, checkers) in [(HealthRule::Majority, 1), (HealthRule::AtLeast(2), 2)] {
             let fleet = TestCluster::start(4).await?;
             let mut rules = HealthRules::default();
-            (rules.rule, rules.checkers) = (rule, checkers);
+            rules.rule = rule;
+            rules.checkers = checkers;
             let health = attached(&fleet, |node| HealthTable::attach_with(node, rules.clone()));
             let down = Health::unhealthy("no answer within 3 s");
             check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 3).await;

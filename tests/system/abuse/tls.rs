@@ -196,7 +196,8 @@ async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate()
         leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
     });
     let mut tls = client(Some(&shown), &[ALPN]);
-    (tls.resumption, tls.enable_early_data) = (Resumption::default(), true);
+    tls.resumption = Resumption::default();
+    tls.enable_early_data = true;
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
     let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
     // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.

@@ -58,7 +58,8 @@ async fn malicious_peer(site: &Site, agent: usize, name: &str) -> Peer {
     let socket = std::net::UdpSocket::bind((HIDDEN, port)).unwrap();
     let mut mask =
         Mask::on(socket, name, Certificate { chain, key: rcgen::KeyPair::from_pem(&key).unwrap(), pem });
-    (mask.cluster, mask.listen) = ("edge".into(), ([127, 0, 0, 1], port).into());
+    mask.cluster = "edge".into();
+    mask.listen = ([127, 0, 0, 1], port).into();
     mask.join(site.agents[agent].address.parse().unwrap()).await
 }
 
@@ -94,7 +95,8 @@ fn abuses_of(batch: &SignedBatch, address: &str) -> Vec<SignedBatch> {
     let changed = |change: &dyn Fn(&mut SignedRecord)| {
         let mut batch = batch.clone();
         for record in &mut batch.3 {
-            (record.0, record.2) = (record.0 + 100, wire::version_bound(wall_ms()) >> 8);
+            record.0 += 100;
+            record.2 = wire::version_bound(wall_ms()) >> 8;
             change(record);
         }
         batch

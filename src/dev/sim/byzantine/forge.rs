@@ -189,7 +189,8 @@ impl Forger<'_> {
             5 => claim.signature = Bytes::from_static(b"no such k"),
             _ => {
                 let mut body: ClaimBody = codec::decode(&claim.body).ok()?;
-                (body.epoch, body.incarnation) = (self.moment(body.epoch), self.moment(body.incarnation));
+                body.epoch = self.moment(body.epoch);
+                body.incarnation = self.moment(body.incarnation);
                 body.left ^= self.rng.bool();
                 // Signed by the wrong key, if at all.
                 claim = if self.rng.bool() { self.sign(&body) } else { claim };
@@ -235,12 +236,14 @@ impl Forger<'_> {
         if lie == Lie::TwoContents
             && let Some(before) = self.pick(&own)
         {
-            (batch.state_type, batch.epoch) = (before.state_type.clone(), before.epoch);
+            batch.state_type = before.state_type.clone();
+            batch.epoch = before.epoch;
             batch.records.truncate(before.records.len());
             for (record, before) in batch.records.iter_mut().zip(&before.records) {
                 record.seq = before.seq;
                 if self.rng.bool() {
-                    (record.key, record.version) = (before.key.clone(), before.version);
+                    record.key = before.key.clone();
+                    record.version = before.version;
                 }
             }
         }

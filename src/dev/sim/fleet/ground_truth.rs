@@ -61,7 +61,8 @@ impl SimFleet {
         for host in &mut self.hosts {
             let is_up = world.is_up(&host.id) && !world.process(&host.id).leaving;
             if host.is_up != is_up {
-                (host.is_up, host.since) = (is_up, world.now);
+                host.is_up = is_up;
+                host.since = world.now;
             }
         }
     }

@@ -85,7 +85,9 @@ impl Tables {
 
     /// Attaches stopped tables to the next run of their node.
     pub(super) fn start(&mut self, pid: Pid, now: Moment) {
-        (self.pid, self.revision, self.joining) = (pid, u64::MAX, Some(now + ABSENCE));
+        self.pid = pid;
+        self.revision = u64::MAX;
+        self.joining = Some(now + ABSENCE);
         self.each(&mut |logic| {
             logic.run_timers(now);
             logic.begin_reading(true, now);
@@ -106,7 +108,8 @@ impl Tables {
 
     /// Skips pending membership changes.
     pub(super) fn look_away(&mut self, process: &Process) {
-        (self.revision, self.live_until) = (process.core.presence_revision(), None);
+        self.revision = process.core.presence_revision();
+        self.live_until = None;
     }
 
     /// Applies the core's new changes and returns the pending writes.
@@ -143,7 +146,8 @@ impl Tables {
         });
         let (live, until) = Live::of(process.id.clone(), members, now);
         let live = if self.joining.is_some() { live.joining(&self.live) } else { live };
-        (self.live_since, self.live_until) = (now, until);
+        self.live_since = now;
+        self.live_until = until;
         self.live = Arc::new(live);
         Arc::clone(&self.live)
     }

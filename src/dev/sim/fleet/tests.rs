@@ -54,7 +54,8 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
     let mut fleet = SimFleet::start_of(&mut world, 3, 1, floor);
     for (index, host) in fleet.hosts.iter_mut().enumerate() {
         let balancer = host.balancer.as_mut().expect("it runs");
-        (host.is_blind, balancer.has_own_checks) = (index > 0, index > 0 || defect.is_some());
+        host.is_blind = index > 0;
+        balancer.has_own_checks = index > 0 || defect.is_some();
         for name in BACKENDS {
             balancer.tables.health.withdraw(name, &mut Changes::new(false)); // it may have taken turns so far
         }

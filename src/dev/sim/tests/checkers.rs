@@ -45,7 +45,8 @@ fn a_version_applied_twice_is_found() {
     record.deleted = true;
     assert!(checks.apply(0, &record).is_ok(), "it has expired");
     assert!(checks.apply(0, &record).is_err());
-    (record.version, record.deleted) = (2, false);
+    record.version = 2;
+    record.deleted = false;
     assert!(checks.apply(0, &record).is_ok());
 }
 

@@ -90,7 +90,8 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
     // After the longer downtime, the peers have collected the tombstone.
     for down in [20, 60] {
         seeds(0..5, |world| {
-            (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+            world.checked = false;
+            world.settings.tombstone_ttl = secs(30);
             let nodes = settled(world, 3);
             lease(world, &nodes[0], "lease", 15);
             world.run(ms(100));
@@ -223,7 +224,8 @@ fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
 #[test]
 fn a_write_in_a_wrong_epoch_that_a_reboot_loses_deletes_nothing() {
     seeds(0..5, |world| {
-        (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+        world.checked = false;
+        world.settings.tombstone_ttl = secs(30);
         let nodes = settled(world, 3);
         world.broadcast(&nodes[0], &routes(), "key", "old");
         world.broadcast(&nodes[0], &routes(), "collected", "old");

@@ -167,7 +167,8 @@ mod slow {
     #[test]
     fn the_last_checks_of_a_half_connected_member_do_not_pass_by_chance() {
         seeds(0..16, |world| {
-            (world.settings.confirmations, world.settings.suspicion) = (0, Some(ms(500)));
+            world.settings.confirmations = 0;
+            world.settings.suspicion = Some(ms(500));
             let nodes = settled(world, 8);
             world.half_connect(&nodes[5], 0.8);
             world.run(secs(if cases::all() { 600 } else { 150 }));

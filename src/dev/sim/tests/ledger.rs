@@ -92,7 +92,8 @@ mod slow {
     fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
         seeds(0..12, |world| {
             world.checked = false; // those checkers assume that nothing is learnt twice
-            (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(40));
+            world.settings.tombstone_ttl = secs(20);
+            world.settings.dead_node_reclaim = secs(40);
             let of = if world.rng.bool() { StateType::DRAIN } else { StateType::shared("routes") };
             let mut ledger =
                 Ledger { of, agreed: BTreeMap::new(), replaced: BTreeSet::new(), ends: BTreeMap::new() };

@@ -15,7 +15,8 @@ fn routes() -> StateType {
 
 /// Three nodes for which a day is 30 s. Returns them with the last one's state file, which has two keys.
 fn with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
-    (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+    world.checked = false;
+    world.settings.tombstone_ttl = secs(30);
     let nodes = settled(world, 3);
     world.restart(&nodes[0]); // the entries of the founders' epochs stay for absent nodes
     world.run(secs(10));
@@ -179,7 +180,9 @@ fn a_lost_and_a_returned_key_are_detected() {
 fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfway() {
     // A signed type has no divergence repair to fall back on. The stale node has run all along, and so sends at once.
     seeds(0..10, |world| {
-        (world.checked, world.settings.tombstone_ttl, world.settings.signed) = (false, secs(3), Signed::All);
+        world.checked = false;
+        world.settings.tombstone_ttl = secs(3);
+        world.settings.signed = Signed::All;
         world.settings.push_pull_interval = secs(120);
         let nodes = settled(world, 2);
         world.broadcast(&nodes[0], &routes(), "deleted", "old");

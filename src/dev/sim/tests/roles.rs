@@ -12,7 +12,9 @@ use crate::{Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesS
 
 /// Four plain members and an operator, which has listed web-1. Tombstones of other types last for 30 s.
 fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
-    (world.checked, world.settings.roles.mode, world.settings.tombstone_ttl) = (false, mode, secs(30));
+    world.checked = false;
+    world.settings.roles.mode = mode;
+    world.settings.tombstone_ttl = secs(30);
     let (plain, operator) = (world.start(4), world.start_granted(Grants::operator()));
     world.run(secs(10));
     order(world, &operator, "web-1", "first");

@@ -129,7 +129,8 @@ fn a_flow_costs_less_than_80_bytes_on_the_wire() {
     let rules = ConntrackRules { min_packets: 0, ..ConntrackRules::default() };
     let mut table = Flows::new(rules, NodeId::new("lb-1").unwrap(), Box::new(drop));
     let mut flow = Flow::new(Some("10.0.0.7:8080".parse().unwrap()));
-    (flow.packets, flow.bytes) = (100_000, 150_000_000);
+    flow.packets = 100_000;
+    flow.bytes = 150_000_000;
     table.insert(flow_key(40_000), flow, Duration::ZERO, &mut Changes::new(true));
     table.handle_timeout(secs(1), &mut Changes::new(true));
     let write = table.take_writes(secs(1)).remove(0);

@@ -27,7 +27,8 @@ mod slow {
         seeds(0..12, |world| {
             // The checkers of each step assume that no member and no record is learnt twice.
             world.checked = false;
-            (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(30));
+            world.settings.tombstone_ttl = secs(20);
+            world.settings.dead_node_reclaim = secs(30);
             let nodes = world.rng.usize(3..8);
             assert!(storm(world, nodes, secs(240), None).agreed_after < secs(120));
         });

@@ -77,7 +77,8 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
         let written = record(&Backend { pool: Some("web".into()), ..entry("a:1", weight, disabled) }, 40);
         let (mut past, mut newcomer, mut wanted) =
             (declared(), EntryPast::default(), declared().merged.listing);
-        (wanted.operator_weight, wanted.entry.disabled) = (weight, disabled.map(Into::into));
+        wanted.operator_weight = weight;
+        wanted.entry.disabled = disabled.map(Into::into);
         assert!(past.merge(&written, false).unwrap() && !newcomer.merge(&written, false).unwrap());
         let repair = record(&past.merged, 41);
         for mut node in [past, newcomer, declared()] {

@@ -9,7 +9,8 @@ fn index(rules: &[(&str, &str, &str)]) -> Index {
     let mut index = Index::default();
     for (name, keys, kind) in rules {
         let mut rule = LimitRule::new(*keys, Rate::per_second(1));
-        (rule.shared, rule.dry_run) = (kind.contains("shared"), kind.contains("dry"));
+        rule.shared = kind.contains("shared");
+        rule.dry_run = kind.contains("dry");
         index.set(&(*name).into(), Some(&rule));
     }
     index

@@ -381,7 +381,8 @@ fn pages_list_each_lasting_record_once_despite_concurrent_writes() {
             }
             put(&mut a, &routes(), &format!("new {key}"), 1);
         }
-        (next, pages) = (rest, pages + 1);
+        next = rest;
+        pages += 1;
     }
     assert!(pages > 4, "four for those that were there, and more for what came");
     assert!((0..2_000).filter(|key| key % 3 > 0).all(|key| told.get(&format!("k{key}")) == Some(&1)));

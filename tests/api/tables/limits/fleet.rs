@@ -25,7 +25,8 @@ pub(super) struct Balancers {
 fn config(authority: &Authority, place: usize, name: &str, seeds: Vec<String>) -> Config {
     let mut config = Config::default();
     config.enabled = true;
-    (config.bind_address, config.bind_port) = ([10, 0, 0, u8::try_from(place).unwrap() + 1].into(), 7946);
+    config.bind_address = [10, 0, 0, u8::try_from(place).unwrap() + 1].into();
+    config.bind_port = 7946;
     config.seeds = seeds;
     config.identity = Some(authority.issue(&NodeId::new(name).unwrap()).unwrap());
     config

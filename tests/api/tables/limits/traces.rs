@@ -38,7 +38,8 @@ impl CentralBucket {
     #[expect(clippy::cast_precision_loss, reason = "small counts")]
     fn take(&mut self, rate: Rate, part: f64, at: u64) -> bool {
         let refill = (at - self.at) as f64 * rate.count() as f64 / rate.period().as_millis() as f64;
-        (self.used, self.at) = ((self.used - refill).max(0.0), at);
+        self.used = (self.used - refill).max(0.0);
+        self.at = at;
         let fits = self.used + 1.0 <= part * rate.burst_size() as f64 + 1e-9;
         self.used += f64::from(u8::from(fits));
         fits

@@ -130,7 +130,8 @@ impl Host {
                 .replace("nginx.pid", &format!("{name}.pid"))
                 .replace("@FRONT", &program.front.to_string());
             fs::write(desk.path(&format!("{name}.conf")), text).unwrap();
-            (program.name, program.generated) = (name, None);
+            program.name = name;
+            program.generated = None;
             program.arguments = format!("-p . -c {name}.conf -e {name}.log");
         }
         self.fronts.insert("web", program.front);

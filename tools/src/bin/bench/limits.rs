@@ -163,7 +163,9 @@ impl Meter {
         let before = Instant::now();
         if limits.check("client", self.rate).is_allowed() {
             self.excess = (self.excess - (before - self.at).as_secs_f64() * LIMIT as f64).max(0.0) + 1.0;
-            (self.allowed, self.peak, self.at) = (self.allowed + 1, self.peak.max(self.excess), before);
+            self.allowed += 1;
+            self.peak = self.peak.max(self.excess);
+            self.at = before;
         }
     }
 }

@@ -12,7 +12,8 @@ const RATE: Rate = Rate::per_second(1_000).burst(100);
 fn halved(rate: Rate) -> SkewedLoad {
     let mut load = SkewedLoad::new(rate, 4_000, 1);
     load.run(300);
-    (load.favourite, load.world.cut) = (None, 0b1111);
+    load.favourite = None;
+    load.world.cut = 0b1111;
     load
 }
 
@@ -26,7 +27,8 @@ fn the_checker_fires_when_both_sides_of_a_partition_use_the_whole_limit() {
 fn each_side_of_a_partition_gets_a_fair_limit_once() {
     let mut load = halved(RATE);
     load.run(DETECTION - 300);
-    (load.bound.rate, load.bound.burst) = (2_000.0, 200.0);
+    load.bound.rate = 2_000.0;
+    load.bound.burst = 200.0;
     load.run(1_000);
     assert!(load.run(500) >= 950);
     load.world.cut = 0;
@@ -38,7 +40,8 @@ fn each_side_of_a_partition_gets_a_fair_limit_once() {
 fn the_sides_of_a_partition_share_a_strict_limit_even_if_nodes_join_both() {
     let mut load = halved(RATE.strict());
     load.run(DETECTION + 500);
-    (load.nodes, load.world.cut) = (10, 0b1_0000_1111);
+    load.nodes = 10;
+    load.world.cut = 0b1_0000_1111;
     load.world.start(8);
     load.world.start(9);
     load.run(2_600);
@@ -101,7 +104,8 @@ fn disturb_network(world: &mut EscrowWorld) {
 fn rate_under_random_faults(seed: u64) {
     let burst = [100, 3, 20, 1_000][(seed % 4) as usize];
     let mut load = SkewedLoad::new(RATE.burst(burst).strict(), 2_000, seed);
-    (load.nodes, load.cost_max) = (10, 1 + seed % 3);
+    load.nodes = 10;
+    load.cost_max = 1 + seed % 3;
     for _ in 0..16 {
         let world = &mut load.world;
         let node = world.rng.usize(1..10);
@@ -115,7 +119,9 @@ fn rate_under_random_faults(seed: u64) {
         let span = world.rng.u64(..1_000);
         load.run(span);
     }
-    (load.world.cut, load.world.loss, load.world.delay_max) = (0, 0.0, 1);
+    load.world.cut = 0;
+    load.world.loss = 0.0;
+    load.world.delay_max = 1;
     load.world.idle(3_000);
     for node in 0..10 {
         if !load.world.runs(node) {
@@ -123,7 +129,9 @@ fn rate_under_random_faults(seed: u64) {
         }
     }
     load.world.idle(6_000);
-    (load.favourite, load.demand, load.cost_max) = (Some(0), 4_000, 1);
+    load.favourite = Some(0);
+    load.demand = 4_000;
+    load.cost_max = 1;
     load.run(200);
     let used = load.run(500);
     assert!(used >= if burst < 50 { 300 } else { 475 }, "seed {seed}: {used} of 500 after the faults");

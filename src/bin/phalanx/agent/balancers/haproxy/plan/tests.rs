@@ -210,7 +210,8 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
     let mut listed = target("web-1", BackendState::Ready);
-    (listed.weight, listed.address) = (Some(50), "10.0.0.1:80".parse().ok());
+    listed.weight = Some(50);
+    listed.address = "10.0.0.1:80".parse().ok();
     let text = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
     assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), text);
     listed.weight = None;
