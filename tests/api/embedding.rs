@@ -85,97 +85,6 @@ impl Site {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_waits_for_the_requests_of_each_replaced_process() {
-    let _turn = TURN.lock().await;
-    let site = Site::new().await;
-    let first = site.serve().await;
-    let old_download = first.pick("web-1");
-    site.drain("web-1");
-    site.waits_for("web-1", 1, &first).await;
-
-    let second = site.serve().await;
-    first.cluster.handed_over().await;
-    first.cluster.stop().await.unwrap();
-    site.waits_for("web-1", 1, &second).await;
-    let downloads = [first.pick("web-2").unwrap(), second.pick("web-2").unwrap()];
-
-    let third = site.serve().await;
-    site.drain("web-2");
-    site.waits_for("web-2", 2, &third).await;
-    assert!(first.pick("web-2").is_none() && second.pick("web-2").is_none(), "they obey a later drain");
-    drop(second); // its process exits
-    site.waits_for("web-2", 1, &third).await;
-    drop(downloads);
-    site.drained("web-2").await;
-    site.waits_for("web-1", 1, &third).await;
-    drop(old_download);
-    site.drained("web-1").await;
-
-    site.operator.fleet.drains().cancel("web-1").unwrap();
-    until("the first process uses it again", || first.pick("web-1").is_some()).await;
-    drop(first);
-    until("only the upgrade sockets are left", || std::fs::read_dir(&site.dir).unwrap().count() == 2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replaced_process_that_does_not_count_holds_a_drain_until_it_stops() {
-    let _turn = TURN.lock().await;
-    let site = Site::new().await;
-    let old = Cluster::new(site.config.clone()).unwrap();
-    let old_fleet = Fleet::attach(&old).unwrap();
-    old.take_over(site.dir.path().join("lb-2")).await.unwrap();
-    assert!(old_fleet.takes_requests("web-1"));
-    let new = site.serve().await;
-    until("the operator knows the node", || site.operator.fleet.health().checkers("web-1").len() == 2).await;
-    site.drain("web-1");
-    until("the old process obeys", || !old_fleet.takes_requests("web-1")).await;
-    let late = new.fleet.drains().wait_drained("web-1", Duration::from_millis(500)).await.unwrap_err();
-    assert!(late.to_string().contains("the process that had the node before"), "{late}");
-    old.stop().await.unwrap();
-    site.drained("web-1").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_learns_of_its_hand_over_however_many_events_wait() {
-    let _turn = TURN.lock().await;
-    let site = Site::new().await;
-    let old = site.serve().await;
-    let mut events = old.cluster.events();
-    for number in 0..1_100 {
-        old.cluster.broadcast("sessions", format!("session-{number}"), "web-1").unwrap();
-    }
-    assert!(old.cluster.handed_over().now_or_never().is_none());
-    let _new = site.serve().await;
-    old.cluster.handed_over().await;
-    let mut heard = std::iter::from_fn(|| events.next().now_or_never()?);
-    assert!(heard.any(|event| event.kind == EventKind::ClusterHandedOver));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn saved_state_serves_when_no_peer_answers_if_it_was_whole() {
-    let _turn = TURN.lock().await;
-    let mut site = Site::new().await;
-    site.drain("web-2");
-    site.config.state_dir = Some(site.dir.path().join("state"));
-    site.config.persist_state = true;
-    site.serve().await.cluster.stop().await.unwrap();
-    let mut never_synced = site.config.clone();
-    never_synced.identity = node(&site.authority, "lb-3", &[]).identity;
-    site.operator.cluster.stop().await.unwrap();
-    Program::start(&never_synced, &site.dir).await.cluster.stop().await.unwrap();
-
-    let partial = Program::start(&never_synced, &site.dir).await;
-    for _ in 0..2 {
-        let program = site.serve().await;
-        assert!(program.pick("web-1").is_some() && program.pick("web-2").is_none());
-        assert!(!program.fleet.is_current() && program.cluster.wait_synced(Duration::ZERO).await.is_err());
-        assert_eq!(program.fleet.drains().status("web-2").state, DrainState::Draining, "it knows no peer");
-        program.cluster.stop().await.unwrap();
-    }
-    assert!(!partial.fleet.is_synced());
-}
-
 #[cfg(feature = "control")]
 #[tokio::test]
 async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
@@ -241,5 +150,104 @@ mod slow {
             assert!(new.fleet.is_synced() && new.pick("web-1").is_some() && new.pick("web-2").is_none());
             assert_eq!(new.fleet.is_current(), has_left, "a lost peer may have changed something");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_drain_waits_for_the_requests_of_each_replaced_process() {
+        let _turn = TURN.lock().await;
+        let site = Site::new().await;
+        let first = site.serve().await;
+        let old_download = first.pick("web-1");
+        site.drain("web-1");
+        site.waits_for("web-1", 1, &first).await;
+
+        let second = site.serve().await;
+        first.cluster.handed_over().await;
+        first.cluster.stop().await.unwrap();
+        site.waits_for("web-1", 1, &second).await;
+        let downloads = [first.pick("web-2").unwrap(), second.pick("web-2").unwrap()];
+
+        let third = site.serve().await;
+        site.drain("web-2");
+        site.waits_for("web-2", 2, &third).await;
+        assert!(first.pick("web-2").is_none() && second.pick("web-2").is_none(), "they obey a later drain");
+        drop(second); // its process exits
+        site.waits_for("web-2", 1, &third).await;
+        drop(downloads);
+        site.drained("web-2").await;
+        site.waits_for("web-1", 1, &third).await;
+        drop(old_download);
+        site.drained("web-1").await;
+
+        site.operator.fleet.drains().cancel("web-1").unwrap();
+        until("the first process uses it again", || first.pick("web-1").is_some()).await;
+        drop(first);
+        until("only the upgrade sockets are left", || std::fs::read_dir(&site.dir).unwrap().count() == 2)
+            .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_replaced_process_that_does_not_count_holds_a_drain_until_it_stops() {
+        let _turn = TURN.lock().await;
+        let site = Site::new().await;
+        let old = Cluster::new(site.config.clone()).unwrap();
+        let old_fleet = Fleet::attach(&old).unwrap();
+        old.take_over(site.dir.path().join("lb-2")).await.unwrap();
+        assert!(old_fleet.takes_requests("web-1"));
+        let new = site.serve().await;
+        until("the operator knows the node", || site.operator.fleet.health().checkers("web-1").len() == 2)
+            .await;
+        site.drain("web-1");
+        until("the old process obeys", || !old_fleet.takes_requests("web-1")).await;
+        let late = new.fleet.drains().wait_drained("web-1", Duration::from_millis(500)).await.unwrap_err();
+        assert!(late.to_string().contains("the process that had the node before"), "{late}");
+        old.stop().await.unwrap();
+        site.drained("web-1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn saved_state_serves_when_no_peer_answers_if_it_was_whole() {
+        let _turn = TURN.lock().await;
+        let mut site = Site::new().await;
+        site.drain("web-2");
+        site.config.state_dir = Some(site.dir.path().join("state"));
+        site.config.persist_state = true;
+        site.serve().await.cluster.stop().await.unwrap();
+        let mut never_synced = site.config.clone();
+        never_synced.identity = node(&site.authority, "lb-3", &[]).identity;
+        site.operator.cluster.stop().await.unwrap();
+        Program::start(&never_synced, &site.dir).await.cluster.stop().await.unwrap();
+
+        let partial = Program::start(&never_synced, &site.dir).await;
+        for _ in 0..2 {
+            let program = site.serve().await;
+            assert!(program.pick("web-1").is_some() && program.pick("web-2").is_none());
+            assert!(
+                !program.fleet.is_current() && program.cluster.wait_synced(Duration::ZERO).await.is_err()
+            );
+            assert_eq!(
+                program.fleet.drains().status("web-2").state,
+                DrainState::Draining,
+                "it knows no peer"
+            );
+            program.cluster.stop().await.unwrap();
+        }
+        assert!(!partial.fleet.is_synced());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_process_learns_of_its_hand_over_however_many_events_wait() {
+        let _turn = TURN.lock().await;
+        let site = Site::new().await;
+        let old = site.serve().await;
+        let mut events = old.cluster.events();
+        for number in 0..1_100 {
+            old.cluster.broadcast("sessions", format!("session-{number}"), "web-1").unwrap();
+        }
+        assert!(old.cluster.handed_over().now_or_never().is_none());
+        let _new = site.serve().await;
+        old.cluster.handed_over().await;
+        let mut heard = std::iter::from_fn(|| events.next().now_or_never()?);
+        assert!(heard.any(|event| event.kind == EventKind::ClusterHandedOver));
     }
 }
