@@ -2,7 +2,7 @@
 //! MessagePack body. Receivers skip unknown kinds from 128 up, and unknown fields at the end of a struct, so that
 //! later versions can add both.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use bytestring::ByteString;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,8 @@ pub(crate) const PACKET_VERSION: u8 = 1;
 pub(crate) const OPTIONAL_FROM: u8 = 128;
 /// Maximum nesting of a message. Record values are opaque byte strings and do not count.
 const DEPTH_MAX: usize = 12;
+/// Enough for the head of a hand-off, which is encoded once for each relay.
+const USUAL_BODY_LEN: usize = 64;
 
 /// A decoding error. The text is static, so that it never repeats bytes that a peer chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +29,7 @@ pub(crate) struct Malformed(pub(crate) &'static str);
 /// A packet under construction.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
-    bytes: BytesMut,
+    bytes: Vec<u8>,
 }
 
 #[cfg(test)]
@@ -39,8 +41,8 @@ impl AsRef<[u8]> for Packet {
 
 impl Packet {
     pub(crate) fn new() -> Self {
-        let mut bytes = BytesMut::with_capacity(256);
-        bytes.put_u8(PACKET_VERSION);
+        let mut bytes = Vec::with_capacity(256);
+        bytes.push(PACKET_VERSION);
         Self { bytes }
     }
 
@@ -66,25 +68,29 @@ impl Packet {
     }
 
     pub(crate) fn push<T: Serialize>(&mut self, kind: u8, body: &T) {
-        self.bytes.put_u8(kind);
+        self.bytes.extend_from_slice(&[kind, 0]);
         let from = self.bytes.len();
-        rmp_serde::encode::write(&mut (&mut self.bytes).writer(), body)
-            .expect("a wire type always encodes into memory");
-        // The length precedes the body, but is known only now.
+        encode_into(&mut self.bytes, body);
+        self.set_body_len(from);
+    }
+
+    /// Writes the length of the body that begins at `from` into the byte before it. Moves the body if one byte is too few.
+    fn set_body_len(&mut self, from: usize) {
         let len = self.bytes.len() - from;
-        put_varint(&mut self.bytes, len);
-        let width = self.bytes.len() - from - len;
-        self.bytes[from..].rotate_right(width);
+        if let Ok(short @ ..0x80) = u8::try_from(len) {
+            self.bytes[from - 1] = short;
+        } else {
+            self.bytes.splice(from - 1..from, prefix(len));
+        }
     }
 
     /// Adds a large part of roughly `about` bytes. Its length is padded to three bytes, so that the body is allocated
     /// once and never moved.
     pub(crate) fn push_long<T: Serialize>(&mut self, kind: u8, body: &T, about: usize) {
         self.bytes.reserve(about);
-        self.bytes.put_slice(&[kind, 0x80, 0x80, 0]);
+        self.bytes.extend_from_slice(&[kind, 0x80, 0x80, 0]);
         let from = self.bytes.len();
-        rmp_serde::encode::write(&mut (&mut self.bytes).writer(), body)
-            .expect("a wire type always encodes into memory");
+        encode_into(&mut self.bytes, body);
         let len = self.bytes.len() - from;
         debug_assert!(len < 1 << 21, "a frame is shorter");
         for (at, byte) in self.bytes[from - 3..from].iter_mut().enumerate() {
@@ -94,31 +100,37 @@ impl Packet {
 
     /// Adds a part whose body is the concatenation of these slices.
     pub(crate) fn push_raw(&mut self, kind: u8, body: &[&[u8]]) {
-        self.bytes.put_u8(kind);
+        self.bytes.push(kind);
         put_varint(&mut self.bytes, body.iter().map(|slice| slice.len()).sum());
         for slice in body {
-            self.bytes.put_slice(slice);
+            self.bytes.extend_from_slice(slice);
         }
     }
 
     /// Adds encoded parts, as returned by [`Packet::into_parts`].
     pub(crate) fn push_parts(&mut self, parts: &[u8]) {
-        self.bytes.put_slice(parts);
+        self.bytes.extend_from_slice(parts);
     }
 
     pub(crate) fn into_bytes(self) -> Bytes {
-        self.bytes.freeze()
+        self.bytes.into()
     }
 
     /// The parts without the version byte, to be put into another packet.
     pub(crate) fn into_parts(self) -> Bytes {
-        self.bytes.freeze().slice(1..)
+        self.into_bytes().slice(1..)
     }
 }
 
 /// Encodes a body as MessagePack.
 pub(crate) fn encode<T: Serialize>(body: &T) -> Vec<u8> {
-    rmp_serde::to_vec(body).expect("a wire type always encodes into memory")
+    let mut bytes = Vec::with_capacity(USUAL_BODY_LEN);
+    encode_into(&mut bytes, body);
+    bytes
+}
+
+fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, body: &T) {
+    rmp_serde::encode::write(bytes, body).expect("a wire type always encodes into memory");
 }
 
 /// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the input. Skips
@@ -192,19 +204,19 @@ pub(crate) fn head_and_rest(body: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
 }
 
 /// Encodes the length prefix of a head.
-pub(crate) fn prefix(len: usize) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(5);
+pub(crate) fn prefix(len: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(5);
     put_varint(&mut bytes, len);
-    bytes.freeze()
+    bytes
 }
 
 /// LEB128, least significant seven bits first.
-fn put_varint(bytes: &mut BytesMut, mut value: usize) {
+fn put_varint(bytes: &mut Vec<u8>, mut value: usize) {
     while value >= 0x80 {
-        bytes.put_u8(value.to_le_bytes()[0] | 0x80);
+        bytes.push(value.to_le_bytes()[0] | 0x80);
         value >>= 7;
     }
-    bytes.put_u8(value.to_le_bytes()[0]);
+    bytes.push(value.to_le_bytes()[0]);
 }
 
 fn varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
@@ -238,6 +250,16 @@ mod tests {
                 prop_assert_eq!(&body[..], &body_out[..]);
             }
         });
+    }
+
+    #[test]
+    fn a_body_has_the_shortest_length_prefix() {
+        for len in (120..135).chain(16_375..16_390) {
+            let body = "x".repeat(len);
+            let mut expected = Packet::new();
+            expected.push_raw(7, &[&encode(&body)]);
+            assert_eq!(Packet::of(7, &body).into_bytes(), expected.into_bytes());
+        }
     }
 
     #[test]
