@@ -69,6 +69,7 @@ mod slow {
 
         logged(&desk, &["a seed was resolved", "addresses=5"]).await;
         logged(&desk, &["skipping an unusable seed", "line 6"]).await;
+        assert!(!desk.log("lb-1").lines().any(|line| line.contains("line 6") && line.contains("firewall")));
         logged(&desk, &["skipping an address", &own, "own address"]).await;
         logged(&desk, &["skipping an address", &ipv6, "other IP version"]).await;
         logged(&desk, &["a seed has admitted this node", "peer=lb-2"]).await;

@@ -45,7 +45,7 @@ impl SeedLog {
                 target: "phalanx::driver::seeds",
                 node = %self.node,
                 seed = self.seed,
-                error = %OneLine(error),
+                error = lookup_failure(error),
                 "a seed cannot be resolved"
             );
         }
@@ -61,7 +61,7 @@ impl SeedLog {
                     target: "phalanx::driver::seeds",
                     node = %self.node,
                     seed = self.seed,
-                    error = %OneLine(error),
+                    error = lookup_failure(error),
                     "skipping an unusable seed"
                 );
             }
@@ -139,5 +139,13 @@ impl SeedLog {
             self.results.clear();
             self.failures.clear();
         }
+    }
+}
+
+/// Describes a failed lookup. Nothing was dialled, so the advice of `Unreachable` about a firewall would mislead.
+fn lookup_failure(error: &Error) -> String {
+    match error {
+        Error::Unreachable { address, reason } => format!("{address}: {reason}"),
+        other => OneLine(other).to_string(),
     }
 }
