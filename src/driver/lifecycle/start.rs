@@ -14,12 +14,12 @@ use crate::{
         transport_host,
     },
     proto,
-    util::{clock, sync::lock},
+    util::{clock, sync::lock, task::BoxedCall},
 };
 
 impl Driver {
-    pub(crate) async fn start(self: &Arc<Self>) -> Result<Option<Started>, Error> {
-        self.start_with(None).await
+    pub(crate) fn start(self: &Arc<Self>) -> BoxedCall<'_, Result<Option<Started>, Error>> {
+        Box::pin(self.start_with(None))
     }
 
     pub(in crate::driver) async fn start_with(

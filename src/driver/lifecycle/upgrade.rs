@@ -41,7 +41,11 @@ use crate::{
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{clock, files, shown::one_line, task::boxed},
+    util::{
+        clock, files,
+        shown::one_line,
+        task::{BoxedCall, boxed},
+    },
 };
 
 const GREETING: &str = "phalanx upgrade 1";
@@ -261,7 +265,14 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
 
 impl Driver {
     /// Starts the node, taking it over from a running process if there is one, and listens for the next process.
-    pub(crate) async fn upgrade(self: &Arc<Self>, socket: PathBuf) -> Result<Option<Started>, Error> {
+    pub(crate) fn upgrade(
+        self: &Arc<Self>,
+        socket: PathBuf,
+    ) -> BoxedCall<'_, Result<Option<Started>, Error>> {
+        Box::pin(self.start_or_take_over(socket))
+    }
+
+    async fn start_or_take_over(self: &Arc<Self>, socket: PathBuf) -> Result<Option<Started>, Error> {
         use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
         let socket = std::path::absolute(&socket).unwrap_or(socket);
