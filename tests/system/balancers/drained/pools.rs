@@ -55,6 +55,7 @@ async fn a_template_cannot_confirm_a_drain_in_only_one_of_the_pools() {
     let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await else { return };
     host.start(1).await;
     list_web_2_in_both(&host).await;
+    host.settle().await; // until its first report, nginx holds up only the drains in the template's pool
     host.is_unknown("api/web-2", "stays in another pool");
     drain_web_2_under_a_request(&host).await;
 }
