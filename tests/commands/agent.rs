@@ -154,7 +154,8 @@ async fn a_reload_applies_a_changed_file() {
     desk.configure("lb-1", settings, "log = \"debug\"");
     let output = desk.ok(&one, &["reload"]);
     assert_eq!(output, "taken over:\n  log: \"info\" to \"debug\"\n");
-    desk.configure("lb-1", settings, "log = \"debug\"\nmetrics = 9946\nui = 8946");
+    let view = if cfg!(feature = "ui") { "ui = 8946" } else { "" };
+    desk.configure("lb-1", settings, &format!("log = \"debug\"\nmetrics = 9946\n{view}"));
     let file = desk.path("lb-1.toml");
     let moved = fs::read_to_string(&file)
         .unwrap()
@@ -163,15 +164,15 @@ async fn a_reload_applies_a_changed_file() {
     fs::write(&file, moved).unwrap();
     let output = desk.json(&one, &["reload"]);
     assert_eq!(output["changes"], json!([]));
-    assert_eq!(
-        output["needs_restart"],
-        json!([
-            r#"socket: "lb-1.sock" to "new.sock""#,
-            r#"ready-file: "lb-1.ready" to "new.ready""#,
-            r#"metrics: none to "127.0.0.1:9946""#,
-            r#"ui: none to "127.0.0.1:8946""#,
-        ])
-    );
+    let mut postponed = vec![
+        r#"socket: "lb-1.sock" to "new.sock""#,
+        r#"ready-file: "lb-1.ready" to "new.ready""#,
+        r#"metrics: none to "127.0.0.1:9946""#,
+    ];
+    if cfg!(feature = "ui") {
+        postponed.push(r#"ui: none to "127.0.0.1:8946""#);
+    }
+    assert_eq!(output["needs_restart"], json!(postponed));
 
     // A setting that needs a restart does not block the others.
     desk.configure("lb-1", "bind-port = 0\ntags = { rack = \"r1\" }\nzone = \"ams\"", "");
@@ -402,6 +403,7 @@ fn the_example_configuration_is_one_that_an_agent_starts_with() {
     let is_usable = |setting: &str| {
         !setting.contains("tls.crl")
             && !setting.contains("socket-readers")
+            && (cfg!(feature = "ui") || !setting.starts_with("ui = "))
             && (cfg!(feature = "envoy-limits") || !setting.contains("limits-envoy"))
     };
     let whole: Vec<_> = example
