@@ -26,16 +26,20 @@ fn numbered() -> (Stats, Levels) {
         last += 1;
         last
     };
-    let mut zone = ZoneStats::default();
-    zone.alive_count = next() as usize;
-    zone.suspected_count = next() as usize;
-    zone.dead_count = next() as usize;
-    zone.left_count = next() as usize;
-    let mut identity = IdentityStats::default();
-    identity.looks = next().into();
-    identity.renewals = next().into();
-    identity.failed_renewals = next().into();
-    identity.revocation_lists = vec![ListStats::new("01".into(), next() as usize, None)];
+    let zone = ZoneStats {
+        alive_count: next() as usize,
+        suspected_count: next() as usize,
+        dead_count: next() as usize,
+        left_count: next() as usize,
+        ..ZoneStats::default()
+    };
+    let identity = IdentityStats {
+        looks: next().into(),
+        renewals: next().into(),
+        failed_renewals: next().into(),
+        revocation_lists: vec![ListStats::new("01".into(), next() as usize, None)],
+        ..IdentityStats::default()
+    };
     let stats = Stats {
         status: Status::Running,
         membership: MembershipStats {
