@@ -350,6 +350,11 @@ impl Service {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
+    /// Whether this node has not had its cluster's state since it started, and so cannot know which members exist.
+    fn is_joining(&self) -> bool {
+        !self.cluster().driver().is_synced() && !self.fleet().is_ok_and(Fleet::is_current)
+    }
+
     /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of two nodes counts as
     /// isolated, but nobody else could keep its list.
     fn has_whole_list(&self) -> bool {

@@ -2,13 +2,15 @@
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
+    net::UdpSocket,
     os::unix::net::UnixStream,
     process::Stdio,
+    time::Duration,
 };
 
 use phalanx::{
     Cluster, control,
-    lb::{BackendState, BalancerCondition, BalancerStatus, Drain, Fleet},
+    lb::{BackendState, BalancerCondition, BalancerStatus, Drain, Fleet, FleetRules},
 };
 use serde_json::{Value, json};
 
@@ -48,6 +50,7 @@ async fn a_program_opens_the_socket_and_the_commands_work_there() {
     }
     assert!(cluster.is_running());
 
+    cluster.wait_synced(Duration::from_secs(60)).await.unwrap();
     let request = fleet.opened("web-1");
     let unknown = command(&["drain", "webb-1"], 1);
     assert!(unknown.contains("no backend webb-1; did you mean web-1?"), "{unknown}");
@@ -199,6 +202,25 @@ async fn watchers_that_give_up_on_an_unsynced_node_free_their_connections() {
         writeln!(watcher, "{}", json!({ "command": "watch", "backends": true })).unwrap();
     }
     until("commands are answered again", || run(&desk, "sock", &["events"]).code == Some(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_never_joined_confirms_no_drain() {
+    let desk = Desk::new();
+    let silent_seed = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let mut config = node(&authority(), "ops", &[]);
+    config.seeds = vec![silent_seed.local_addr().unwrap().to_string()];
+    let cluster = started(config).await;
+    let mut rules = FleetRules::default();
+    rules.drains.absence = Duration::from_millis(100);
+    let fleet = Fleet::attach_with(&cluster, rules).unwrap();
+    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock")).await.unwrap();
+
+    let answer = output(&desk, "sock", &["drain", "web-1", "--force", "--wait", "60"], 1);
+    assert!(answer.contains("this node has not joined its cluster"), "{answer}");
+    let refusal = output(&desk, "sock", &["drain", "api-2"], 1);
+    assert!(refusal.contains("not in sync") && !refusal.contains("--force"), "{refusal}");
+    cluster.stop().await.unwrap();
 }
 
 mod slow {

@@ -382,6 +382,10 @@ async fn doubt(
     target: &OrderTarget,
     view: &DrainView,
 ) -> Option<String> {
+    // The table waits for the first sync only for `DrainRules::absence`.
+    if service.is_joining() {
+        return Some("this node has not joined its cluster; check its seeds and its log".into());
+    }
     let lost: Vec<_> = view.unconfirmed.iter().map(NodeId::as_str).collect();
     let is_isolated = service.cluster().view() != ClusterView::Connected;
     if lost.is_empty() || !(strict.of_lost_nodes || is_isolated) {

@@ -138,7 +138,7 @@ pub(super) async fn resolve_with_floors(
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     match look_up(service, named, purpose, takes_out).await {
         // The search for an unknown selector has made the agents read their balancers, where it may be new.
-        Err(Refusal::Unknown { .. } | Refusal::Mistaken { .. }) => {
+        Err(Refusal::Unknown { .. } | Refusal::UnknownHere { .. } | Refusal::Mistaken { .. }) => {
             look_up(service, named, purpose, takes_out).await
         }
         found => found,
@@ -363,7 +363,11 @@ pub(in crate::control) async fn known(service: &Service, name: &str, is_order: b
         return Ok(());
     }
     check_no_node(service, name)?;
-    Err(Refusal::Unknown { backend: name.into(), near: near(name, &names), can_force: is_order })
+    let near = near(name, &names);
+    if service.is_joining() {
+        return Err(Refusal::UnknownHere { backend: name.into(), near });
+    }
+    Err(Refusal::Unknown { backend: name.into(), near, can_force: is_order })
 }
 
 /// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong suggestion.

@@ -465,6 +465,9 @@ impl Drains {
 
     /// Waits until a target is drained, even if the order has not reached this node yet. A zero limit checks once.
     ///
+    /// After [`DrainRules::absence`], a node that is cut off or has never joined counts only the nodes that it reaches. Before
+    /// you stop the backend, check [`Cluster::wait_synced`] and [`DrainView::unconfirmed`].
+    ///
     /// # Errors
     /// [`Error::Timeout`] after `limit`, naming the pending nodes; [`Error::NotDraining`] if the orders are cancelled
     /// or expire meanwhile; [`Error::NotRunning`] if the node is or gets stopped.
