@@ -227,7 +227,10 @@ pub mod for_command {
     pub use crate::types::built_in::BuiltIn;
     pub use crate::util::{backoff, cold, files, human::duration, shown, task, utc};
     #[cfg(feature = "agent")]
-    pub use crate::{driver::discovery::srv::records as dns, lb::fleet::Names};
+    pub use crate::{
+        driver::discovery::srv::records as dns,
+        lb::{drain::log_standing_drains, fleet::Names},
+    };
 
     /// The metrics that the agent shares with programs.
     #[cfg(feature = "agent")]

@@ -50,6 +50,28 @@ mod slow {
     }
 
     #[tokio::test]
+    async fn the_log_explains_a_drain_that_was_held_before_debug_was_switched_on() {
+        let desk = Desk::new();
+        desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+        desk.configure("lb-2", "bind-port = 0", "[[template]]\nsource = 'list.tmpl'\ntarget = 'list'");
+        let balancer = desk.start_configured("lb-2").await;
+        let cluster = format!("bind-port = 0\nseeds = ['{}']", balancer.address);
+        desk.configure("lb-1", &cluster, "");
+        let operator = desk.start_configured("lb-1").await;
+        desk.ok(&operator, &["backends", "add", "web-1", "10.0.0.1:80"]);
+        until("the balancer has it", || {
+            desk.ok(&operator, &["backends", "show", "web-1"]).contains("/template")
+        })
+        .await;
+        desk.ok(&balancer, &["freeze"]);
+        desk.fails(&operator, &["drain", "web-1", "--wait", "2"], 1);
+
+        desk.configure("lb-1", &cluster, "log = 'debug'");
+        desk.ok(&operator, &["reload"]);
+        logged(&desk, &["a drain waits", "web-1", "at=\"lb-2\"", "frozen"]).await;
+    }
+
+    #[tokio::test]
     async fn the_log_says_what_has_become_of_each_seed() {
         let desk = Desk::new();
         let member = desk.start("lb-2", &[]).await;

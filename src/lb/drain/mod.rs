@@ -588,6 +588,12 @@ impl Drains {
     }
 }
 
+/// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
+#[cfg(feature = "agent")]
+pub fn log_standing_drains(drains: &Drains) {
+    drains.0.table.act(|logic, _, _| logic.log_waits());
+}
+
 /// Refuses a local write that the table could not read.
 fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     if *of == StateType::DRAIN_PROGRESS {

@@ -501,6 +501,14 @@ impl Drained {
         self.log.note(&self.live.me, target, &self.views, &self.locals);
     }
 
+    /// Logs the waits that began while debug lines were off.
+    #[cfg(feature = "agent")]
+    pub(super) fn log_waits(&mut self) {
+        for target in self.orders.keys() {
+            self.log.note(&self.live.me, target, &self.views, &self.locals);
+        }
+    }
+
     fn look_at_all(&mut self, changes: &mut Changes<DrainView>) {
         let targets: Vec<_> = self.orders.keys().cloned().collect();
         for target in &targets {

@@ -217,7 +217,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
         (Ok(_), Ok(())) => ready(settings, &started),
     };
-    let reload = || reload::reload(&cluster, start, log);
+    let reload = || reload::reload(&cluster, &service.fleet, start, log);
     let outcome = match &ready {
         Ok(_) => supervise(&cluster, &mut signals, &mut ordered, reload).await,
         Err(fault) => Err(fault.clone()),

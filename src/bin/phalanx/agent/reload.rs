@@ -1,15 +1,21 @@
 //! Applies a changed configuration file, and lists the changes that need a restart. An invalid file changes nothing.
 
-use phalanx::{Cluster, Config, Error, control::Reloaded};
+use phalanx::{Cluster, Config, Error, control::Reloaded, for_command::log_standing_drains, lb::Fleet};
 
 use crate::agent::{log::Log, read_config, settings::Start};
 
-pub(super) fn reload(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, String> {
+pub(super) fn reload(
+    cluster: &Cluster,
+    fleet: &Fleet,
+    start: &Start<'_>,
+    log: &Log,
+) -> Result<Reloaded, String> {
     let reloaded = apply(cluster, start, log);
     match &reloaded {
         // The changes themselves are already logged.
         Ok(outcome) => {
             tracing::info!(needs_restart = ?outcome.needs_restart, "the configuration was reloaded");
+            log_standing_drains(fleet.drains());
         }
         Err(fault) => tracing::warn!(
             fault,
