@@ -206,11 +206,18 @@ async fn holds(line: &str, text: &str) -> Result<bool, String> {
 pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
     let why = match status_and_output(line, dir, output).await {
         Ok((status, _)) if status.success() => return Ok(()),
-        Ok((status, said)) => format!("ended with {status}: {}", String::from_utf8_lossy(&said).trim()),
+        Ok((status, said)) => format!("ended with {status}: {}", on_one_line(&said)),
         Err(late @ ShellError::TimedOut(_)) => late.to_string(),
         Err(ShellError::Io(error)) => format!("cannot be run: {error}"),
     };
     Err(format!("{line:?} {why}"))
+}
+
+/// Joins the lines of a command's output, since a balancer's fault is printed on one line.
+fn on_one_line(output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(output).replace('\t', " ");
+    let lines: Vec<_> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    lines.join("; ")
 }
 
 /// Runs a command into the file `output`, and returns its status and the beginning of that file.
@@ -227,4 +234,17 @@ async fn status_and_output(
     file.rewind()?;
     file.take(OUTPUT_MAX).read_to_end(&mut said)?;
     Ok((status, said))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_output_of_a_failed_command_is_quoted_on_one_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let line = r"printf 'unknown\tdirective\r\n\n  test failed\n'; false";
+        let fault = run_into_file(line, dir.path(), &dir.path().join("output")).await.unwrap_err();
+        assert!(fault.ends_with(": unknown directive; test failed"), "{fault}");
+    }
 }
