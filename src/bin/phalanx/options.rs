@@ -15,9 +15,10 @@ use crate::default_config::SYSTEM_CONFIG;
     after_help = "\
 Exit codes:
   0  The command has succeeded.
-  1  The answer is no: doctor found faults; a rotation cannot be finished yet; there is no such record, node or backend;
+  1  The answer is no: doctor found faults; a rotation cannot be finished yet; there is no such record, member or backend;
      nobody answered join; some nodes do not have a record yet (set --wait); a backend is not drained yet (drain --wait);
-     a name is ambiguous; the floor refuses an order; or a roll has stopped, and left each backend untouched or deployed.
+     a name is ambiguous; the floor refuses an order; enforcing roles is not safe yet (roles --check); or a roll cannot
+     begin, or has stopped and left each backend untouched or deployed.
   2  The arguments are wrong.
   3  The command has failed, or the user or node lacks permission. The message says why, what to do, and what was changed.
   4  No agent answers within 5 s, or the agent has exited.

@@ -177,7 +177,7 @@ Examples:
         /// Close the connections that are still open after this long. Of the agent's balancers, only HAProxy can
         #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
         then_close: Option<std::time::Duration>,
-        /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never confirmed the drain
+        /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never confirmed the drain. Needs --wait
         #[arg(long, requires = "wait")]
         strict: bool,
         /// Cancel the order automatically after this long
@@ -598,7 +598,8 @@ pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Floor {
-    /// Give the order even if it leaves a pool with fewer ready backends than min-ready, or with none
+    /// Give the order even if it leaves a pool with fewer ready backends than min-ready. Also skips the question that a
+    /// command at a terminal asks before it empties a pool
     #[arg(long)]
     pub(crate) below_floor: bool,
 }

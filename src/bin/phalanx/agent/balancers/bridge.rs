@@ -384,7 +384,7 @@ impl Bridge {
         if let Some(fault) = &fault {
             tracing::warn!(
                 balancer,
-                advice = "`phalanx doctor` tries the balancer and its files; drains wait until the fault has ended",
+                advice = "`phalanx doctor` tries the balancer and its files; while the balancer runs, drains wait until the fault has ended",
                 "{fault}"
             );
         } else {

@@ -41,7 +41,11 @@ impl Program {
             is_shown &= revision_in(&offer.contents).is_some_and(|revision| body.contains(revision));
         }
         let target = self.settings.target.display();
-        if is_shown { Ok(()) } else { Err(format!("the program has not loaded {target}; see its log")) }
+        if is_shown {
+            Ok(())
+        } else {
+            Err(format!("the program has not loaded {target}; see the balancer's error log"))
+        }
     }
 
     /// The backends that the current contents let the program use. One that only fails its checks may be a fallback.
