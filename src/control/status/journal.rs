@@ -395,6 +395,8 @@ pub(in crate::control) async fn keep(service: &Service) {
         let why = why.to_owned();
         let detail = EventDetail::Order { what: line.what, who, why, node_id: node, signer: line.signer };
         control.history.add(EventRow { kind: "order".into(), timestamp, text: signed + &text, detail });
+        // Commands may share this thread, and must not wait for all the lines of a large `apply`.
+        tokio::task::yield_now().await;
     }
 }
 
