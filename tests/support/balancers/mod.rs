@@ -237,16 +237,23 @@ impl Program {
 
     pub(crate) async fn reload_haproxy(&self) {
         let old = self.haproxy_worker();
+        let reloads = self.haproxy_reloads();
         let mut signalled: Option<Instant> = None;
         until("a new worker answers", || {
-            // A master that is still finishing a reload misses the signal.
-            if signalled.is_none_or(|at| at.elapsed() > Duration::from_secs(3)) {
+            // A master that is still finishing a reload misses the signal. One that is only slow must not reload twice.
+            let is_due = signalled.is_none_or(|at| at.elapsed() > Duration::from_secs(3));
+            if is_due && self.haproxy_reloads() == reloads {
                 self.signal("USR2");
                 signalled = Some(Instant::now());
             }
             self.haproxy_worker().is_some_and(|new| Some(new) != old)
         })
         .await;
+    }
+
+    /// The number of reloads that HAProxy's master has begun.
+    fn haproxy_reloads(&self) -> usize {
+        self.log().matches("Reloading HAProxy").count()
     }
 
     /// The ids of the processes that the program has started.
