@@ -13,6 +13,11 @@ use crate::support::{
 /// handshake or a request may take, and must still succeed at the other issuer before the warning of expiry.
 const LIFETIME: &str = "lifetime = '30s'";
 
+/// How often an issuer has begun to serve, which it does only after its agent is ready.
+fn times_served(desk: &Desk, issuer: &Agent) -> usize {
+    desk.log(&issuer.name).matches("the issuer serves").count()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_no_member() {
     let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
@@ -47,7 +52,9 @@ async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_
         for (node, before) in nodes.iter().zip(before) {
             until("each node renews", || renewals(node) > before).await;
         }
+        let before = times_served(&desk, issuer);
         *issuer = desk.start_in(&issuer.name, &[], &issuer.address).await;
+        until("it serves before the other is killed", || times_served(&desk, issuer) > before).await;
     }
     desk.ok(&nodes[1], &["drain", "web-1", "--wait", "60"]);
 
