@@ -73,6 +73,13 @@ pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) 
     took
 }
 
+/// Gives a writer enough acks for `RETRY` to hold. The variance of a path starts at half its round trip.
+fn measure_paths(world: &mut World, writer: &NodeId) {
+    for _ in 0..10 {
+        time_to_all(world, writer, Options::default());
+    }
+}
+
 fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
     let (of, ticket) = (StateType::shared("routes"), world.now);
     world.broadcast(writer, &of, "confirmed", &ticket.to_string());
@@ -120,6 +127,7 @@ fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
         seeds(0..4, |world| {
             let star = Star::formed(world, 2, 2, true);
             let (here, there) = star.ends();
+            measure_paths(world, here);
             world.crash(&helper(world, here, there).unwrap());
             let took = time_to_all(world, here, Options { urgent, ..Options::default() });
             assert!(took <= first, "{took:?}");
