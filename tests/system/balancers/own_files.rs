@@ -66,6 +66,8 @@ async fn an_edit_of_a_drained_server_takes_effect_at_the_next_reload() {
     host.run(&["drain", "two", "--wait", "120"]);
     host.set_servers("server one @0 ssl verify none check port 2\nserver two @2");
     host.program.reload_haproxy().await;
+    // Both workers answer on the socket for a moment.
+    until("the old worker has exited", || host.program.children().len() == 1).await;
     // The administrative state, `ssl`, and the port of checks.
     assert_eq!([6, 20, 21].map(|column| host.field("one", column)), ["8", "1", "2"]);
     host.has_port_of("two", 2).await;
