@@ -48,7 +48,9 @@ async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_
         let issuer = &mut issuers[round % 2];
         let before: Vec<_> = nodes.iter().map(renewals).collect();
         issuer.kill();
-        desk.ok(&nodes[round + 1], &[if round % 2 == 0 { "drain" } else { "undrain" }, "web-1"]);
+        // The order is refused if the agent of HAProxy is stalled for longer than a query may take.
+        let order = [if round % 2 == 0 { "drain" } else { "undrain" }, "web-1"];
+        until("the order is given", || desk.run(&nodes[round + 1], &order, "").code == Some(0)).await;
         for (node, before) in nodes.iter().zip(before) {
             until("each node renews", || renewals(node) > before).await;
         }
