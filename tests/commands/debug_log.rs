@@ -68,7 +68,11 @@ mod slow {
 
         desk.configure("lb-1", &cluster, "log = 'debug'");
         desk.ok(&operator, &["reload"]);
-        logged(&desk, &["a drain waits", "web-1", "at=\"lb-2\"", "frozen"]).await;
+        // Any later change of the members logs the wait too, so the line must precede that of the next command.
+        desk.fails(&operator, &["drain", "webb-1"], 1);
+        logged(&desk, &["a command was refused", "webb-1"]).await;
+        let log = desk.log("lb-1");
+        assert!(log.lines().any(|line| line.contains("a drain waits") && line.contains("lb-2")), "{log}");
     }
 
     #[tokio::test]
