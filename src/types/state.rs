@@ -453,7 +453,8 @@ impl SyncableState {
 #[expect(clippy::exhaustive_structs, reason = "users build it")]
 pub struct Options {
     /// The time to live, or `None` (the default) for no expiry. With zero, the record is sent and expires at once: the
-    /// watchers and providers of the nodes that it reaches see it, but no repair brings it to the others.
+    /// watchers and providers of the nodes that it reaches see it, but no repair brings it to the others. A node also misses
+    /// it if a push-pull delivers its tombstone first. So give a record that every node must see some time to live.
     pub ttl: Option<Duration>,
     /// Sends the record ahead of others, through two relays for each range of nodes. Default: false.
     pub urgent: bool,

@@ -68,16 +68,35 @@ async fn a_plain_name_that_misses_a_per_node_type_fails_or_is_logged() {
 }
 
 mod slow {
+    use std::time::Instant;
+
     use super::*;
+
+    /// Waits until the frequent push-pulls of new nodes end, which goes by the wall clock.
+    async fn until_push_pulls_end(nodes: &TestCluster) {
+        let deadline = Instant::now() + secs(60);
+        let begun = || nodes.iter().map(|node| node.stats().gossip.counters.exchanges_begun).sum::<u64>();
+        loop {
+            let before = begun();
+            sleep(secs(2)).await;
+            if begun() == before {
+                return;
+            }
+            assert!(Instant::now() < deadline, "the nodes keep starting push-pulls");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn records_with_no_time_to_live_are_sent_and_expire() {
         for sign in [Sign::Claims, Sign::All] {
             let configure = |_, mut config: Config| {
                 config.sign = sign;
+                config.push_pull_interval = secs(86_400);
                 config
             };
             let nodes = TestCluster::start_with(3, configure).await.unwrap();
+            // A push-pull could deliver the tombstones ahead of the records.
+            until_push_pulls_end(&nodes).await;
             let mut watch = nodes[1].watch(&"purges".into());
             for page in 0..400 {
                 nodes[0].write("purges", page.to_string(), &page, lasting(0)).unwrap();
