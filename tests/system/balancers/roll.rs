@@ -209,6 +209,8 @@ fn with_websockets_and_cookies(desk: &Desk, programs: &mut Vec<Program>) -> Opti
     }
     let upgrade = "proxy_set_header Connection $http_connection; proxy_set_header Upgrade $http_upgrade;";
     edit("nginx.conf", r#"proxy_set_header Connection "";"#, upgrade);
+    // By default nginx closes a silent WebSocket after a minute, which a roll on a busy machine may take.
+    edit("nginx.conf", "    include", "    proxy_read_timeout 1h;\n    include");
     edit(
         "nginx.conf",
         "    include",
