@@ -14,6 +14,7 @@ mod old_workers;
 mod pools;
 mod recipes;
 mod rolling;
+mod starting;
 mod templates;
 
 use crate::support::balancers::host::Host;

@@ -23,10 +23,21 @@ use crate::support::{
     wait::until,
 };
 
-/// Holds each start of HAProxy up, after it has read its state file, for as long as the file `slow` exists.
-const SLOW_START: &str = "core.register_init(function() while true do \
-    local file = io.open('slow') if not file then break end file:close() io.open('starting', 'w'):close() \
-    local begun = os.time() while os.time() == begun do end end end)";
+const SLOW_START: &str = "core.register_init(function()
+    if not io.open('slow') then return end
+    io.open('starting', 'w'):write(io.open('/proc/self/stat'):read('n')):close()
+    while io.open('slow') do
+        local begun = os.time()
+        while os.time() == begun do end
+    end
+end)";
+
+/// Holds each start of HAProxy up, after it has read its state file, for as long as the file `slow` exists. The process
+/// that is held up writes its id to the file `starting`.
+pub(super) fn allow_slow_starts(host: &Host) {
+    host.write("slow.lua", SLOW_START);
+    host.edit("haproxy.cfg", "nbthread 1", "nbthread 1\n lua-load slow.lua");
+}
 
 pub(super) fn without_master(host: &mut Host) {
     host.program.table = host.program.table.replace("master = 'haproxy-master.sock'", "");
@@ -156,8 +167,7 @@ async fn then_close_ends_an_open_request_also_in_an_old_worker() {
 async fn a_drain_is_unknown_during_a_slow_reload_and_succeeds_after_a_failed_one() {
     for has_master in [true, false] {
         let Some(mut host) = configured(PLAIN).await else { return };
-        host.write("slow.lua", SLOW_START);
-        host.edit("haproxy.cfg", "nbthread 1", "nbthread 1\n lua-load slow.lua");
+        allow_slow_starts(&host);
         if !has_master {
             without_master(&mut host);
         }

@@ -1,18 +1,42 @@
 //! Identifies processes through Linux's `/proc`, whatever they are called.
 
-use std::{fs, path::PathBuf};
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
 /// The positions in `/proc/ID/stat`, counted after the name, which may hold anything.
 const STATE: usize = 0;
 const PARENT: usize = 1;
 const GROUP: usize = 2;
 const STARTED: usize = 19;
+/// A program forks at most twice on its way to a worker: into the background, and from the master.
+const FORKS_MAX: usize = 2;
 
 /// A running process. Its start time orders it, and distinguishes it from a later one with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostProcess {
     started: u64,
     pub(super) id: u32,
+}
+
+/// Whether `shows` is true of a listing of the processes with a name that `is_wanted`.
+///
+/// `/proc` is no snapshot. Between the listing and the reading, a process can fork and then exit or execute itself. Only its
+/// child has its command line then. So the processes are listed again until no new one has appeared.
+pub(super) fn in_any_listing(
+    is_wanted: impl Fn(&str) -> bool,
+    mut shows: impl FnMut(&[HostProcess]) -> bool,
+) -> bool {
+    let mut read = BTreeSet::new();
+    for _ in 0..=FORKS_MAX {
+        let listed = HostProcess::named(&is_wanted);
+        if shows(&listed) {
+            return true;
+        }
+        if listed.iter().all(|process| read.contains(process)) {
+            break;
+        }
+        read.extend(listed);
+    }
+    false
 }
 
 /// A field of a process that has not ended.

@@ -21,7 +21,10 @@ use super::{
 };
 use crate::agent::{
     balancers::{
-        address_ledger::UpstreamConnection, process::HostProcess, sockets::connections_of, witness::Census,
+        address_ledger::UpstreamConnection,
+        process::{HostProcess, in_any_listing},
+        sockets::connections_of,
+        witness::Census,
     },
     clock,
 };
@@ -96,25 +99,32 @@ impl HaProxyProcesses {
             let opener = listener(socket).await.and_then(HostProcess::of);
             found.extend(opener.filter(|it| is_own_listener(&it.words())));
         }
-        self.search(found, new);
+        let name = self.name(&found);
+        self.search(found, &HostProcess::named(|other| name.as_deref() == Some(other)), new);
         let worker = self.visible.get(&new).copied();
         self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
         worker
     }
 
-    /// Adds the `found` processes, and then the masters, workers, predecessors and successors of the known ones.
-    fn search(&mut self, found: Vec<HostProcess>, current: u32) {
+    /// The name of the oldest living process among the known and the `found` ones.
+    fn name(&self, found: &[HostProcess]) -> Option<String> {
+        let known: BTreeSet<_> = self.visible.values().chain(found).collect();
+        // A process can exit between the two reads, and has no name then.
+        known.into_iter().filter(|it| it.is_alive()).map(|it| it.name()).find(|name| !name.is_empty())
+    }
+
+    /// Adds the `found` processes, and then those `namesakes` that are masters, workers, predecessors or successors of the
+    /// known ones.
+    fn search(&mut self, found: Vec<HostProcess>, namesakes: &[HostProcess], current: u32) {
         let mut family: BTreeSet<_> =
             self.visible.values().copied().filter(|it| it.is_alive()).chain(found).collect();
-        let name = family.first().map(|process| process.name());
-        let namesakes = HostProcess::named(|other| name.as_deref() == Some(other));
         let masters: Vec<_> = family.iter().filter_map(|process| process.parent()).collect();
         family.extend(masters.into_iter().filter(|master| namesakes.contains(master)));
         // Without a master, only their command lines tie the generations together.
         let worker = family.iter().find(|process| process.id == current).copied();
         let replaced = worker.map(predecessors).unwrap_or_default();
         let lone_worker = worker.filter(|it| !it.parent().is_some_and(|parent| family.contains(&parent)));
-        for process in namesakes {
+        for &process in namesakes {
             let is_child = process.parent().is_some_and(|parent| family.contains(&parent));
             let is_successor = worker.is_some() && predecessors(process).contains(&current);
             let is_earlier = lone_worker.is_some_and(|worker| is_earlier_run(process, worker));
@@ -128,10 +138,10 @@ impl HaProxyProcesses {
     /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with the same files.
     pub(super) fn are_gone(&self) -> bool {
         let Some((name, paths)) = &self.program else { return false };
-        !self.visible.values().any(|process| process.is_alive())
-            && HostProcess::named(|other| other == name)
-                .into_iter()
-                .all(|process| paths_of(process) != *paths)
+        if self.visible.values().any(|process| process.is_alive()) {
+            return false;
+        }
+        !in_any_listing(|other| other == name, |listed| listed.iter().any(|it| paths_of(*it) == *paths))
     }
 
     /// Looks at the processes beside the worker whose `state` has just been read.
@@ -144,13 +154,15 @@ impl HaProxyProcesses {
     async fn count(&mut self, state: &RuntimeState, census: &mut Census) -> Result<(), String> {
         let current = state.process.unwrap_or_default();
         census.current.insert(current);
-        self.search(Vec::new(), current);
-        let master = self.visible.get(&current).and_then(|worker| worker.parent());
+        let was_visible = self.visible.contains_key(&current);
+        // The new worker may have read the state file before it had the order.
+        let mut is_reloading = self.search_for_successor(state);
+        if was_visible && !self.visible.contains_key(&current) {
+            return Err(format!("the worker {current} has just exited, as after a reload"));
+        }
+        let master = self.parent_of(current);
         let mut old = self.visible.clone();
         old.retain(|id, process| *id != current && Some(*process) != master);
-        // The new worker may have read the state file before it had the order.
-        let mut starting = self.visible.values().filter(|it| state.parses_in_master || Some(**it) != master);
-        let mut is_reloading = starting.any(|process| predecessors(*process).contains(&current));
         // Only a master can tell of the old workers that the agent cannot see.
         let mut hidden = BTreeSet::new();
         if let Some(socket) = &self.master {
@@ -179,6 +191,25 @@ impl HaProxyProcesses {
             }
         }
         Ok(())
+    }
+
+    /// Searches the processes, and returns whether one was started to replace the worker that has this `state`.
+    fn search_for_successor(&mut self, state: &RuntimeState) -> bool {
+        let current = state.process.unwrap_or_default();
+        let name = self.name(&[]);
+        in_any_listing(
+            |other| name.as_deref() == Some(other),
+            |namesakes| {
+                self.search(Vec::new(), namesakes, current);
+                // A master that parses nothing keeps its `-sf` after a reload has failed.
+                let ignored = if state.parses_in_master { None } else { self.parent_of(current) };
+                self.visible.values().any(|it| Some(*it) != ignored && predecessors(*it).contains(&current))
+            },
+        )
+    }
+
+    fn parent_of(&self, worker: u32) -> Option<HostProcess> {
+        self.visible.get(&worker)?.parent()
     }
 
     /// Asks an old worker through the master, unless its last answer is recent.

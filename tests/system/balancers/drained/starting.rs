@@ -1,0 +1,150 @@
+//! Drains while a new process of the balancer has read its files before the order, and does not serve yet.
+//!
+//! `strace` pauses a process at a chosen system call, as a busy host may.
+
+use std::{
+    fs,
+    process::{Command, Stdio},
+};
+
+use super::{
+    haproxy::{PLAIN, configured, start},
+    old_workers::{allow_slow_starts, without_master},
+};
+use crate::support::{
+    balancers::host::Host,
+    process::Process,
+    skip::require,
+    wait::until,
+};
+
+const WITH_MASTER: &str = "-W -f haproxy.cfg";
+const WITHOUT_MASTER: &str = "-f haproxy.cfg";
+/// `strace` logs this once a process is paused.
+const PAUSED: &str = "stopped by SIGSTOP";
+
+/// An HAProxy that forks into the background. It is killed when dropped.
+struct Daemon<'a> {
+    host: &'a Host,
+    _parent: Process,
+}
+
+impl<'a> Daemon<'a> {
+    fn spawn(host: &'a Host, arguments: &[&str]) -> Self {
+        Self { host, _parent: host.program.spawn(&[&["-D", "-p", "daemon.pid"], arguments].concat()) }
+    }
+}
+
+impl Drop for Daemon<'_> {
+    fn drop(&mut self) {
+        let _ = Command::new("kill").arg(self.host.read("daemon.pid").trim()).output(); // it may not have started
+    }
+}
+
+/// Starts an HAProxy without a master socket. Its next start is slow.
+async fn haproxy(arguments: &str) -> Option<Host> {
+    let mut host = configured(PLAIN).await.filter(|_| require("strace", "-V"))?;
+    allow_slow_starts(&host);
+    without_master(&mut host);
+    host.program.arguments = arguments.into();
+    start(&mut host).await;
+    host.write("slow", "");
+    Some(host)
+}
+
+/// Waits until a process of HAProxy has read the state file, and returns its id.
+async fn starting_process(host: &Host) -> String {
+    until("HAProxy is starting", || !host.read("starting").is_empty()).await;
+    host.read("starting")
+}
+
+fn command_line(process: &str) -> Vec<u8> {
+    fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default()
+}
+
+/// Lets the starting process fork after the agent has listed it, and before the agent reads its command line.
+async fn drain_across_the_fork(host: &Host) {
+    let starting = starting_process(host).await;
+    let drain = drain_and_pause_at(host, &format!("/proc/{starting}/cmdline")).await;
+    finish_start(host, &starting).await;
+    resume_and_check(host, drain).await;
+}
+
+/// Starts a drain of web-1, and pauses the agent between opening `file` and reading it. Returns the waiting command.
+async fn drain_and_pause_at(host: &Host, file: &str) -> Process {
+    let agent = host.agent.as_ref().unwrap().process.id().to_string();
+    let arguments = ["-f", "-p", &agent, "-P", file, "-e", "inject=openat:signal=STOP:when=1"];
+    let _tracer = host.desk.logged("strace", &mut host.desk.command_of("strace", &arguments));
+    until("the agent is traced", || host.read("strace.log").contains("attached")).await;
+    let mut command = host.desk.command(&["--socket", "lb-1.sock", "drain", "web-1", "--wait", "120"]);
+    let drain = host.desk.logged("drain", command.stdout(Stdio::null()));
+    until("the agent is paused", || host.read("strace.log").contains(PAUSED)).await;
+    drain
+}
+
+/// Lets the slow start end, and waits until only the new worker's command line tells of it.
+async fn finish_start(host: &Host, starting: &str) {
+    let before = command_line(starting);
+    fs::remove_file(host.desk.path("slow")).unwrap();
+    until("the new worker runs", || {
+        // From HAProxy 3.1 on, the worker itself reads the files.
+        host.program.haproxy_worker().is_some_and(|it| it == starting || command_line(starting) != before)
+    })
+    .await;
+}
+
+/// Resumes the agent, and asserts that the drain waits until the new worker has the order.
+async fn resume_and_check(host: &Host, mut drain: Process) {
+    // Without its socket the new worker cannot get the order, so any success is wrong.
+    let socket = host.desk.path("haproxy.sock");
+    let hidden = host.desk.path("hidden.sock");
+    fs::rename(&socket, &hidden).unwrap();
+    host.agent.as_ref().unwrap().signal("CONT");
+    host.uses(0).await;
+    host.is_unknown("web-1", "HAProxy does not answer");
+    assert!(!drain.has_ended(), "the drain has ended while web-1 gets requests");
+
+    fs::rename(&hidden, &socket).unwrap();
+    assert_eq!(drain.ended().await, Some(0));
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_drain_waits_for_a_worker_that_its_master_forks_while_the_agent_reads_the_processes() {
+    let Some(host) = haproxy(WITH_MASTER).await else { return };
+    let request = host.open_request(1).await; // keeps the old worker alive
+    host.program.signal("USR2");
+    drain_across_the_fork(&host).await;
+    request.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_drain_waits_for_a_daemon_that_replaces_the_worker_while_the_agent_reads_the_processes() {
+    let Some(host) = haproxy(WITHOUT_MASTER).await else { return };
+    let old = host.program.haproxy_worker().unwrap();
+    let request = host.open_request(1).await; // keeps the old worker alive
+    let _daemon = Daemon::spawn(&host, &["-sf", &old]);
+    drain_across_the_fork(&host).await;
+    request.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_worker_that_exits_after_its_answer_confirms_no_drain() {
+    let Some(host) = haproxy(WITHOUT_MASTER).await else { return };
+    let old = host.program.haproxy_worker().unwrap();
+    let _daemon = Daemon::spawn(&host, &["-sf", &old]);
+    let starting = starting_process(&host).await;
+    let drain = drain_and_pause_at(&host, &format!("/proc/{old}/stat")).await;
+    finish_start(&host, &starting).await;
+    until("the old worker has exited", || command_line(&old).is_empty()).await;
+    resume_and_check(&host, drain).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
+    let Some(mut host) = haproxy(WITHOUT_MASTER).await else { return };
+    host.program.stop().await;
+    until("the agent has seen the stop", || host.desk.log("lb-1").contains("HAProxy does not run")).await;
+    let _daemon = Daemon::spawn(&host, &[]);
+    drain_across_the_fork(&host).await;
+}
