@@ -12,7 +12,7 @@ use super::{
     old_workers::{allow_slow_starts, without_master},
 };
 use crate::support::{
-    balancers::host::Host,
+    balancers::{Program, host::Host},
     process::Process,
     skip::require,
     wait::until,
@@ -147,4 +147,27 @@ async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
     until("the agent has seen the stop", || host.desk.log("lb-1").contains("HAProxy does not run")).await;
     let _daemon = Daemon::spawn(&host, &[]);
     drain_across_the_fork(&host).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_is_starting_does_not_count_as_stopped() {
+    for setting in ["", "pid-file = 'nginx.pid'\n"] {
+        let host = Host::new(|desk, _| Program::nginx(desk)).await;
+        let Some(mut host) = host.filter(|_| require("strace", "-V")) else { return };
+        host.program.table += setting;
+        host.start(2).await;
+        host.settle().await;
+        host.program.stop().await;
+
+        // nginx listens after it has read its files. With `-D`, nginx is the child of the test.
+        host.program.wrapper =
+            &["strace", "-D", "-o", "strace.log", "-e", "inject=listen:signal=STOP:when=1"];
+        host.program.start().await;
+        until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
+        host.is_unknown("web-1", "nginx is starting");
+
+        host.program.wrapper = &[]; // the master must now end by a signal that lets it stop its workers
+        host.program.signal("CONT");
+        host.drain(&["web-1", "--strict"], &[0]).await;
+    }
 }

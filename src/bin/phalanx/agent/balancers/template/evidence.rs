@@ -120,6 +120,9 @@ impl Program {
                 self.settings.target.display()
             );
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
+        } else if self.finder.is_starting {
+            let why = format!("{process} is starting, and may have read an earlier file");
+            self.bridge.report_silence(BalancerCondition::Unreachable, why);
         } else if self.is_written {
             self.bridge.report_stopped(&format!("{process} does not run"));
         } else {

@@ -12,6 +12,10 @@ use crate::agent::balancers::process::HostProcess;
 pub(super) const ACCEPTING: &str = "nginx: worker process";
 pub(super) const RETIRING: &str = "nginx: worker process is shutting down";
 const MASTER: &str = "nginx: master process";
+/// The beginning of every title. A process that is starting still has its command line instead.
+const TITLED: &str = "nginx: ";
+/// With these options nginx exits without serving.
+const ONE_SHOT_OPTIONS: [&str; 5] = ["-s", "-t", "-T", "-v", "-V"];
 /// The most files of one configuration that are searched.
 const FILES_MAX: usize = 10_000;
 
@@ -34,7 +38,21 @@ pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
     if !is_master(process) {
         return Some(false);
     }
+    includes(process, &process.words(), target)
+}
+
+/// Whether a process is about to become a master, and may have read the target already.
+pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
     let words = process.words();
+    let is_one_shot = words.iter().any(|word| ONE_SHOT_OPTIONS.contains(&word.as_str()));
+    if words.is_empty() || is_one_shot || words.join(" ").starts_with(TITLED) {
+        return false;
+    }
+    includes(process, &words, target) != Some(false)
+}
+
+/// Searches the configuration that a process names in the `words` of its command line.
+fn includes(process: HostProcess, words: &[String], target: &Path) -> Option<bool> {
     let option = |name: &str| words.iter().skip_while(|word| *word != name).nth(1);
     let prefix =
         fs::read_link(process.path("cwd")).unwrap_or_default().join(option("-p").map_or("", String::as_str));

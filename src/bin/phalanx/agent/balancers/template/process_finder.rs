@@ -15,7 +15,7 @@ use phalanx::for_command::cold::ColdSort as _;
 use super::{TemplateSettings, nginx};
 use crate::agent::balancers::{
     mounts::{self, MountedFile},
-    process::HostProcess,
+    process::{HostProcess, in_any_listing},
     sockets::{connections_beside, connections_of},
     witness::Census,
 };
@@ -43,6 +43,8 @@ pub(super) struct Finder {
     pub(super) has_run: bool,
     /// The last search has met several nginx whose configurations cannot be read, so any of them may be the program.
     pub(super) is_ambiguous: bool,
+    /// The last census without the program has met an nginx that has no master yet.
+    pub(super) is_starting: bool,
 }
 
 impl Finder {
@@ -72,8 +74,16 @@ impl Finder {
     }
 
     pub(super) fn take_census(&mut self) -> Census {
-        let mut census =
-            Census { current: self.accepting(), old: self.titled(nginx::RETIRING), ..Census::default() };
+        self.search();
+        if self.is_nginx && self.has_run && self.is_missing() {
+            self.is_starting = self.is_nginx_starting();
+            self.search(); // it may have become a master in between
+        }
+        let mut census = Census {
+            current: self.titled(nginx::ACCEPTING),
+            old: self.titled(nginx::RETIRING),
+            ..Census::default()
+        };
         if self.is_missing() {
             return census;
         }
@@ -127,13 +137,24 @@ impl Finder {
     }
 
     fn namesakes(&self) -> Vec<HostProcess> {
-        match &self.name {
-            Some(name) => {
-                HostProcess::named(|it| it.as_bytes() == &name.as_bytes()[..name.len().min(NAME_MAX)])
-            }
-            None if self.is_nginx => HostProcess::named(nginx::is_name),
-            None => Vec::new(),
+        if self.name.is_none() && !self.is_nginx {
+            return Vec::new();
         }
+        HostProcess::named(|name| self.is_own_name(name))
+    }
+
+    fn is_own_name(&self, other: &str) -> bool {
+        match &self.name {
+            Some(name) => other.as_bytes() == &name.as_bytes()[..name.len().min(NAME_MAX)],
+            None => self.is_nginx && nginx::is_name(other),
+        }
+    }
+
+    fn is_nginx_starting(&self) -> bool {
+        in_any_listing(
+            |name| self.is_own_name(name),
+            |listed| listed.iter().any(|process| nginx::is_starting(*process, &self.target)),
+        )
     }
 
     fn search(&mut self) {
