@@ -237,16 +237,24 @@ impl Program {
 
     pub(crate) async fn reload_haproxy(&self) {
         let old = self.haproxy_worker();
+        self.reload_haproxy_until("a new worker answers", || {
+            self.haproxy_worker().is_some_and(|new| Some(new) != old)
+        })
+        .await;
+    }
+
+    /// Makes the master begin one reload, and waits for the condition.
+    pub(crate) async fn reload_haproxy_until(&self, what: &str, condition: impl Fn() -> bool) {
         let reloads = self.haproxy_reloads();
         let mut signalled: Option<Instant> = None;
-        until("a new worker answers", || {
-            // A master that is still finishing a reload misses the signal. One that is only slow must not reload twice.
+        until(what, || {
+            // A master that is still executing itself misses the signal. One that is only slow must not reload twice.
             let is_due = signalled.is_none_or(|at| at.elapsed() > Duration::from_secs(3));
             if is_due && self.haproxy_reloads() == reloads {
                 self.signal("USR2");
                 signalled = Some(Instant::now());
             }
-            self.haproxy_worker().is_some_and(|new| Some(new) != old)
+            condition()
         })
         .await;
     }

@@ -173,19 +173,18 @@ async fn a_drain_is_unknown_during_a_slow_reload_and_succeeds_after_a_failed_one
         }
         start(&mut host).await;
         host.write("slow", "");
-        host.program.signal("USR2");
-        until("the reload is under way", || host.desk.path("starting").exists()).await;
+        host.program
+            .reload_haproxy_until("the reload is under way", || host.desk.path("starting").exists())
+            .await;
         host.is_unknown("web-1", "reload");
         std::fs::remove_file(host.desk.path("slow")).unwrap();
         host.drain(&["web-1", "--strict"], &[0]).await;
         host.undrain("web-1", 0).await;
 
         host.edit("haproxy.cfg", "nbthread 1", "no-such-keyword");
-        until("the reload has failed", || {
-            host.program.signal("USR2");
-            host.program.log().contains("no-such-keyword")
-        })
-        .await;
+        host.program
+            .reload_haproxy_until("the reload has failed", || host.program.log().contains("no-such-keyword"))
+            .await;
         host.drain(&["web-2", "--strict"], &[1]).await;
     }
 }

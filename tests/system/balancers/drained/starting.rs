@@ -113,7 +113,9 @@ async fn resume_and_check(host: &Host, mut drain: Process) {
 async fn a_drain_waits_for_a_worker_that_its_master_forks_while_the_agent_reads_the_processes() {
     let Some(host) = haproxy(WITH_MASTER).await else { return };
     let request = host.open_request(1).await; // keeps the old worker alive
-    host.program.signal("USR2");
+    host.program
+        .reload_haproxy_until("the reload is under way", || host.desk.path("starting").exists())
+        .await;
     drain_across_the_fork(&host).await;
     request.finish().await;
 }
