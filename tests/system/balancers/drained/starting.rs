@@ -151,25 +151,32 @@ async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
     drain_across_the_fork(&host).await;
 }
 
+/// Drains while nginx starts. `table` edits the agent's settings for it.
+async fn drain_across_a_start_of_nginx(table: fn(&str) -> String) {
+    let host = Host::new(|desk, _| Program::nginx(desk)).await;
+    let Some(mut host) = host.filter(|_| require("strace", "-V")) else { return };
+    host.program.table = table(&host.program.table);
+    host.start(2).await;
+    host.settle().await;
+    host.program.stop().await;
+
+    // nginx listens after it has read its files. With `-D`, nginx is the child of the test.
+    host.program.wrapper = &["strace", "-D", "-o", "strace.log", "-e", "inject=listen:signal=STOP:when=1"];
+    host.program.start().await;
+    until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
+    host.is_unknown("web-1", "nginx is starting");
+
+    host.program.wrapper = &[]; // the master must now end by a signal that lets it stop its workers
+    host.program.signal("CONT");
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_nginx_that_is_starting_does_not_count_as_stopped() {
-    for setting in ["", "pid-file = 'nginx.pid'\n"] {
-        let host = Host::new(|desk, _| Program::nginx(desk)).await;
-        let Some(mut host) = host.filter(|_| require("strace", "-V")) else { return };
-        host.program.table += setting;
-        host.start(2).await;
-        host.settle().await;
-        host.program.stop().await;
+    drain_across_a_start_of_nginx(|table| format!("{table}pid-file = 'nginx.pid'\n")).await;
+}
 
-        // nginx listens after it has read its files. With `-D`, nginx is the child of the test.
-        host.program.wrapper =
-            &["strace", "-D", "-o", "strace.log", "-e", "inject=listen:signal=STOP:when=1"];
-        host.program.start().await;
-        until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
-        host.is_unknown("web-1", "nginx is starting");
-
-        host.program.wrapper = &[]; // the master must now end by a signal that lets it stop its workers
-        host.program.signal("CONT");
-        host.drain(&["web-1", "--strict"], &[0]).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_reload_command_that_succeeds_while_nginx_is_starting_is_repeated() {
+    drain_across_a_start_of_nginx(|table| table.replace("-s reload", "-s reload || true")).await;
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use phalanx::lb::BalancerCondition;
 
-use super::{Program, source::revision_in};
+use super::{Program, process_finder::SearchDoubt, source::revision_in};
 use crate::agent::{
     balancers::{report::BalancerReport, target::DesiredBackend, witness::Gate},
     clock,
@@ -111,7 +111,7 @@ impl Program {
     /// Reports that no process of the program runs. Until one has, `process` may as well be wrong.
     fn report_absence(&mut self, lag: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
-        if self.finder.is_ambiguous {
+        if self.finder.doubt == Some(SearchDoubt::Ambiguous) {
             let why = "several nginx run whose configurations the agent cannot read; set `pid-file`";
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
         } else if !self.finder.has_run {
@@ -120,7 +120,7 @@ impl Program {
                 self.settings.target.display()
             );
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
-        } else if self.finder.is_starting {
+        } else if self.finder.doubt == Some(SearchDoubt::Starting) {
             let why = format!("{process} is starting, and may have read an earlier file");
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
         } else if self.is_written {

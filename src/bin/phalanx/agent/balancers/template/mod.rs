@@ -18,7 +18,12 @@ use phalanx::lb::PoolMember;
 use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;
-use self::{load::FileLoad, process_finder::Finder, source::TemplateSource, trials::Trials};
+use self::{
+    load::FileLoad,
+    process_finder::{Finder, SearchDoubt},
+    source::TemplateSource,
+    trials::Trials,
+};
 use crate::{
     agent::{
         balancers::{
@@ -322,6 +327,12 @@ impl Program {
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.accepting();
+        // A command that tolerates a stopped nginx would succeed without reloading it.
+        if command.is_some() && self.finder.doubt == Some(SearchDoubt::Starting) {
+            let why = format!("{target}: the reload waits until nginx has started");
+            self.load.fail(contents, why, clock::now());
+            return Ok(());
+        }
         if let Some(command) = command
             && let Err(fault) = run_into_file(&command, &dir, &output).await
         {

@@ -41,10 +41,16 @@ pub(super) struct Finder {
     found: Vec<HostProcess>,
     /// This run of the agent has seen the program.
     pub(super) has_run: bool,
-    /// The last search has met several nginx whose configurations cannot be read, so any of them may be the program.
-    pub(super) is_ambiguous: bool,
-    /// The last census without the program has met an nginx that has no master yet.
-    pub(super) is_starting: bool,
+    pub(super) doubt: Option<SearchDoubt>,
+}
+
+/// The reason why the program may run although the last search has not found it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SearchDoubt {
+    /// Several nginx run whose configurations cannot be read, so any of them may be the program.
+    Ambiguous,
+    /// nginx is starting again, and has no master yet.
+    Starting,
 }
 
 impl Finder {
@@ -74,16 +80,8 @@ impl Finder {
     }
 
     pub(super) fn take_census(&mut self) -> Census {
-        self.search();
-        if self.is_nginx && self.has_run && self.is_missing() {
-            self.is_starting = self.is_nginx_starting();
-            self.search(); // it may have become a master in between
-        }
-        let mut census = Census {
-            current: self.titled(nginx::ACCEPTING),
-            old: self.titled(nginx::RETIRING),
-            ..Census::default()
-        };
+        let mut census =
+            Census { current: self.accepting(), old: self.titled(nginx::RETIRING), ..Census::default() };
         if self.is_missing() {
             return census;
         }
@@ -158,6 +156,20 @@ impl Finder {
     }
 
     fn search(&mut self) {
+        self.find_running();
+        // With `master_process off`, an nginx never gets a title. Such a process must not delay a running one's reloads.
+        let has_nginx_stopped = self.is_nginx && self.has_run && self.found.is_empty();
+        if !has_nginx_stopped {
+            return;
+        }
+        if self.is_nginx_starting() {
+            self.doubt = Some(SearchDoubt::Starting);
+        } else {
+            self.find_running(); // it may have become a master in between
+        }
+    }
+
+    fn find_running(&mut self) {
         self.found = self.namesakes();
         self.found.cold_sort();
         if self.is_nginx || self.pid_file.is_some() {
@@ -193,7 +205,7 @@ impl Finder {
         }
         // A lone nginx whose configuration cannot be read counts, unless the agent has known another.
         let knows_none = self.masters.is_empty() && self.orphaned.is_empty();
-        self.is_ambiguous = knows_none && unreadable.len() > 1;
+        self.doubt = (knows_none && unreadable.len() > 1).then_some(SearchDoubt::Ambiguous);
         if knows_none && unreadable.len() == 1 {
             return unreadable.into_iter().collect();
         }
