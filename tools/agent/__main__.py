@@ -14,6 +14,10 @@ from stage import Process, Stage, free_port, megabytes, shares, until
 
 Figures = dict[str, float]
 DRAINS = 9
+# The seconds of rest before a drain: a base, and an increment per backend. A drain that comes sooner measures the
+# remaining work of the previous undrain too.
+REST = 0.7
+REST_EACH = 0.0003
 
 
 @dataclass
@@ -37,11 +41,11 @@ def idle(plan: Plan, agent: Process, balancer: Process | None = None) -> Figures
     return figures
 
 
-def drains(stage: Stage, is_out: Callable[[], bool]) -> Figures:
+def drains(stage: Stage, plan: Plan, is_out: Callable[[], bool]) -> Figures:
     """The medians from the start of the command until the balancer shows the drain, and until `--wait` returns."""
     effects, waits = [], []
     for _ in range(DRAINS):
-        time.sleep(0.7)
+        time.sleep(REST + REST_EACH * plan.backends)
         start = time.perf_counter()
         command = stage.spawn(stage.program, "--socket", "agent.sock", "drain", "b1", "--wait", "60")
         until(is_out, 0.001)
@@ -74,7 +78,8 @@ def ask_haproxy(stage: Stage, command: str) -> str:
 
 
 def drain_and_idle(stage: Stage, plan: Plan, agent: Process, balancer: Process) -> Figures:
-    return drains(stage, lambda: ",DRAIN," in ask_haproxy(stage, "show stat p0 4 2")) | idle(plan, agent, balancer)
+    times = drains(stage, plan, lambda: ",DRAIN," in ask_haproxy(stage, "show stat p0 4 2"))
+    return times | idle(plan, agent, balancer)
 
 
 def haproxy(stage: Stage, plan: Plan, options: str = "") -> Figures:
@@ -129,7 +134,7 @@ def envoy(stage: Stage, plan: Plan) -> Figures:
     listing = {"listing them one by one, s": time.perf_counter() - start}
     until(lambda: healthy() == plan.backends, 0.01)
     listing["until Envoy has all, s"] = time.perf_counter() - start
-    return listing | drains(stage, lambda: healthy() < plan.backends) | idle(plan, agent, balancer)
+    return listing | drains(stage, plan, lambda: healthy() < plan.backends) | idle(plan, agent, balancer)
 
 
 def template(stage: Stage, plan: Plan) -> Figures:
