@@ -23,20 +23,24 @@ use crate::support::{
     wait::until,
 };
 
+/// The script waits at a named pipe. A daemon that spins has a scheduling group of its own, and starves the other tests.
 const SLOW_START: &str = "core.register_init(function()
     if not io.open('slow') then return end
     io.open('starting', 'w'):write(io.open('/proc/self/stat'):read('n')):close()
-    while io.open('slow') do
-        local begun = os.time()
-        while os.time() == begun do end
-    end
+    repeat until io.open('gate') or not io.open('slow')
 end)";
 
-/// Holds each start of HAProxy up, after it has read its state file, for as long as the file `slow` exists. The process
-/// that is held up writes its id to the file `starting`.
+/// If the file `slow` exists, HAProxy's next start reads the state file, writes its process id to the file `starting`, and
+/// waits for [`end_slow_start`].
 pub(super) fn allow_slow_starts(host: &Host) {
+    assert!(host.desk.command_of("mkfifo", &["gate"]).status().unwrap().success());
     host.write("slow.lua", SLOW_START);
     host.edit("haproxy.cfg", "nbthread 1", "nbthread 1\n lua-load slow.lua");
+}
+
+pub(super) fn end_slow_start(host: &Host) {
+    host.write("gate", "");
+    std::fs::remove_file(host.desk.path("slow")).unwrap();
 }
 
 pub(super) fn without_master(host: &mut Host) {
@@ -177,7 +181,7 @@ async fn a_drain_is_unknown_during_a_slow_reload_and_succeeds_after_a_failed_one
             .reload_haproxy_until("the reload is under way", || host.desk.path("starting").exists())
             .await;
         host.is_unknown("web-1", "reload");
-        std::fs::remove_file(host.desk.path("slow")).unwrap();
+        end_slow_start(&host);
         host.drain(&["web-1", "--strict"], &[0]).await;
         host.undrain("web-1", 0).await;
 

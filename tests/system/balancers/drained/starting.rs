@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     haproxy::{PLAIN, configured, start},
-    old_workers::{allow_slow_starts, without_master},
+    old_workers::{allow_slow_starts, end_slow_start, without_master},
 };
 use crate::support::{
     balancers::{Program, host::Host},
@@ -26,12 +26,12 @@ const PAUSED: &str = "stopped by SIGSTOP";
 /// An HAProxy that forks into the background. It is killed when dropped.
 struct Daemon<'a> {
     host: &'a Host,
-    _parent: Process,
+    parent: Process,
 }
 
 impl<'a> Daemon<'a> {
     fn spawn(host: &'a Host, arguments: &[&str]) -> Self {
-        Self { host, _parent: host.program.spawn(&[&["-D", "-p", "daemon.pid"], arguments].concat()) }
+        Self { host, parent: host.program.spawn(&[&["-D", "-p", "daemon.pid"], arguments].concat()) }
     }
 }
 
@@ -85,7 +85,7 @@ async fn drain_and_pause_at(host: &Host, file: &str) -> Process {
 /// Lets the slow start end, and waits until only the new worker's command line tells of it.
 async fn finish_start(host: &Host, starting: &str) {
     let before = command_line(starting);
-    fs::remove_file(host.desk.path("slow")).unwrap();
+    end_slow_start(host);
     until("the new worker runs", || {
         // From HAProxy 3.1 on, the worker itself reads the files.
         host.program.haproxy_worker().is_some_and(|it| it == starting || command_line(starting) != before)
@@ -147,8 +147,12 @@ async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
     let Some(mut host) = haproxy(WITHOUT_MASTER).await else { return };
     host.program.stop().await;
     until("the agent has seen the stop", || host.desk.log("lb-1").contains("HAProxy does not run")).await;
-    let _daemon = Daemon::spawn(&host, &[]);
-    drain_across_the_fork(&host).await;
+    let daemon = Daemon::spawn(&host, &[]);
+    let starting = starting_process(&host).await;
+    // A newer HAProxy forks before it reads its files, and the agent looks no further than the waiting parent.
+    let drain = drain_and_pause_at(&host, &format!("/proc/{}/cmdline", daemon.parent.id())).await;
+    finish_start(&host, &starting).await;
+    resume_and_check(&host, drain).await;
 }
 
 /// Drains while nginx starts. `table` edits the agent's settings for it.
