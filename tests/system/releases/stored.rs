@@ -46,6 +46,11 @@ async fn the_files_answers_and_flags_of_0_1_2_hold() {
     replay(include_str!("3cd97aba.json")).await;
 }
 
+#[tokio::test]
+async fn the_files_answers_and_flags_of_0_1_3_hold() {
+    replay(include_str!("040b6225.json")).await;
+}
+
 #[test]
 fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
     let recorded = json!({ "name": "web-1", "pools": ["web"], "age": { "@like": 0 } });
