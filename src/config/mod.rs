@@ -171,7 +171,7 @@ pub struct Config {
     /// The node's failure domain, such as a data centre or availability zone. Default: none. At most 64
     /// bytes, no control characters.
     ///
-    /// A change crosses to each other zone once and spreads there. Set it wherever traffic between places
+    /// A change crosses to each other zone once, or twice if small, and spreads there. Set it wherever traffic between places
     /// costs money or time, on all nodes or on none: nodes without one are a zone of their own.
     pub zone: Option<String>,
 

@@ -19,7 +19,7 @@ use crate::{
     NodeId,
     net::{
         ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector, budget::Budgets, close,
-        congestion::ShortQueue, path::FrameArrivals,
+        congestion::Congestion, path::FrameArrivals,
     },
     util::{clock, sync::lock},
     wire::{
@@ -117,10 +117,10 @@ impl Conn {
 
     pub(super) fn path(&self) -> Option<PathReport> {
         let now = clock::monotonic().into_std();
-        let controller = self.connection.congestion_state().into_any().downcast::<ShortQueue>().ok()?;
+        let controller = self.connection.congestion_state().into_any().downcast::<Congestion>().ok()?;
         let stats = self.connection.stats();
         let arrived = lock(&self.arrivals).sample(&stats.frame_rx, now);
-        Some(controller.history.report(arrived, stats.path.rtt, controller.has_room(), now))
+        Some(controller.history.report(arrived, stats.path.rtt, now))
     }
 
     pub(super) fn link(&self) -> ConnectionInfo {

@@ -18,7 +18,7 @@ use rustls::{
 use crate::{
     Error,
     identity::{self, Identity},
-    net::{congestion::ShortQueueFactory, initial_filter::InitialFilter, tls::Tls},
+    net::{congestion::CongestionFactory, initial_filter::InitialFilter, tls::Tls},
     util::clock,
     wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
@@ -59,13 +59,20 @@ const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
 /// The initial RTT towards another site, where needless repeats may fill a thin link (RFC 9002 §6.2.2).
 const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
 
+/// An overtaken packet counts as lost after this many later ones, or round trips. With quinn's 3 and 1.125, jitter looks
+/// like loss and keeps the window small. quinn's receiver drops a packet that more than 128 have overtaken.
+const LOST_AFTER_PACKETS: u32 = 128;
+const LOST_AFTER_RTTS: f32 = 1.5;
+
 fn transport(dialled: bool, first_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
         .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
         .keep_alive_interval(dialled.then_some(KEEP_ALIVE))
         .initial_rtt(first_rtt)
-        .congestion_controller_factory(Arc::new(ShortQueueFactory::default()))
+        .packet_threshold(LOST_AFTER_PACKETS)
+        .time_threshold(LOST_AFTER_RTTS)
+        .congestion_controller_factory(Arc::new(CongestionFactory::default()))
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))

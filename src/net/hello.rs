@@ -43,6 +43,8 @@ use crate::{
 
 /// A dial unanswered for this long is diagnosed with `reach`.
 const PROMPT: Duration = Duration::from_secs(1);
+/// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such dials calls each second.
+const ANSWER_FAR: Duration = Duration::from_millis(1_950);
 /// How long an earlier process with the newcomer's id has to prove that it is alive.
 const INCUMBENT: Duration = Duration::from_millis(500);
 /// Time limit for the welcome, including the peer's check for an incumbent.
@@ -65,10 +67,12 @@ pub(crate) async fn accept(
     shared.host.handshake(false, result(&ended), begun.elapsed());
     if let Err(closed) = ended {
         // The dialler gives up at about the same time as this side, so either may end a stalled handshake.
-        if begun.elapsed() > HANDSHAKE / 2 {
+        if begun.elapsed() > ANSWER_FAR / 2 {
             shared.far_dials.note_stalled(remote);
         }
         shared.refused(remote, &closed);
+    } else {
+        shared.far_dials.note_answer(remote);
     }
 }
 
@@ -357,7 +361,7 @@ pub(crate) async fn dial(
     #[cfg(feature = "metrics")]
     let begun = clock::monotonic();
     let span = span(shared, address, true);
-    shared.far_dials.note_unanswered(address);
+    shared.far_dials.note_dial(address);
     let ended = dial_once(shared, address, expected, patience).await;
     if ended.as_ref().err().is_none_or(Closed::is_refusal) {
         shared.far_dials.note_answer(address);
@@ -392,7 +396,8 @@ async fn dial_once(
     if let Some(obstacle) = reachability::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(obstacle.text));
     }
-    let patience = if shared.far_dials.is_slow(address, patience) { HANDSHAKE } else { patience };
+    let patience =
+        if shared.far_dials.is_slow(address, patience) { patience.max(ANSWER_FAR) } else { patience };
     let handshake = handshake::connect(shared, &endpoint, address, patience)
         .map_err(|error| Closed::lost(error.to_string()))?;
     let connection = answer(shared, address, patience, handshake)

@@ -61,7 +61,10 @@ struct State {
     groups: BTreeMap<SocketAddr, u8>,
     /// The latency between pairs of addresses, where it is not the weather's.
     latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>,
-    bottleneck: Option<Bottleneck>,
+    /// The jitter between those pairs, beyond the weather's.
+    far_jitter: Duration,
+    /// A packet passes these in turn.
+    bottlenecks: Vec<Bottleneck>,
     #[cfg(test)]
     names: BTreeMap<String, NameAnswer>,
     weather: Weather,
@@ -102,7 +105,8 @@ impl Network {
             sockets: BTreeMap::new(),
             groups: BTreeMap::new(),
             latencies: BTreeMap::new(),
-            bottleneck: None,
+            far_jitter: Duration::ZERO,
+            bottlenecks: Vec::new(),
             #[cfg(test)]
             names: BTreeMap::new(),
             weather,
@@ -130,13 +134,24 @@ impl Network {
     }
 
     pub(crate) fn set_bottleneck(&self, bottleneck: Bottleneck) {
-        lock(&self.0).bottleneck = Some(bottleneck);
+        lock(&self.0).bottlenecks = vec![bottleneck];
     }
 
-    /// The bytes that the bottleneck has carried into a zone.
+    /// Adds a bottleneck behind the others.
+    #[cfg(test)]
+    pub(crate) fn add_bottleneck(&self, bottleneck: Bottleneck) {
+        lock(&self.0).bottlenecks.push(bottleneck);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn set_far_jitter(&self, jitter: Duration) {
+        lock(&self.0).far_jitter = jitter;
+    }
+
+    /// The bytes that the first bottleneck has carried into a zone.
     #[cfg(test)]
     pub(crate) fn bytes_into(&self, zone: usize) -> usize {
-        lock(&self.0).bottleneck.as_ref().map_or(0, |bottleneck| bottleneck.bytes_into(zone))
+        lock(&self.0).bottlenecks.first().map_or(0, |bottleneck| bottleneck.bytes_into(zone))
     }
 
     /// Sets the addresses to which a seed resolves on this network.
@@ -156,7 +171,6 @@ impl Network {
     }
 
     /// Disconnects the socket bound at `address` in both directions.
-    #[cfg(feature = "testing")]
     pub(crate) fn unplug(&self, address: SocketAddr) {
         lock(&self.0).sockets.remove(&address);
     }
@@ -176,20 +190,22 @@ impl Network {
             state.lost += 1;
             return;
         }
-        let now = clock::monotonic();
-        let leaves = match &mut state.bottleneck {
-            Some(bottleneck) => bottleneck.pass(from, to, bytes.len() + HEADERS, now),
-            None => Some(now),
-        };
-        let Some(leaves) = leaves else {
-            state.lost += 1;
-            return;
-        };
+        let mut leaves = clock::monotonic();
+        for bottleneck in &mut state.bottlenecks {
+            let Some(passed) = bottleneck.pass(from, to, bytes.len() + HEADERS, leaves) else {
+                state.lost += 1;
+                return;
+            };
+            leaves = passed;
+        }
         let copies = 1 + u32::from(state.rng.f64() < weather.duplication);
         let Some(inbox) = state.sockets.get(&to) else { return };
-        let latency = state.latencies.get(&(from, to)).copied().unwrap_or(weather.latency);
+        let (latency, jitter) = match state.latencies.get(&(from, to)) {
+            Some(latency) => (*latency, weather.jitter + state.far_jitter),
+            None => (weather.latency, weather.jitter),
+        };
         for copy in 0..copies {
-            let due = leaves + latency + weather.jitter.mul_f64(state.rng.f64());
+            let due = leaves + latency + jitter.mul_f64(state.rng.f64());
             let mut inbox = lock(inbox);
             inbox.packets.push(Reverse((due, state.sent * 2 + u64::from(copy), from, bytes.to_vec())));
             if let Some(waker) = inbox.waker.take() {

@@ -359,7 +359,6 @@ impl Transport {
                 }
             }
             shared.counters.dials_anew.one();
-            shared.far_dials.note_unanswered(address); // after a cut, all connections to a site are silent
             shared.dial(&peer, address);
         });
     }
@@ -373,7 +372,7 @@ impl Transport {
         let shared = Arc::clone(&self.shared);
         let peer = peer.clone();
         self.shared.spawn(async move {
-            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address, limits::ANSWER).await else {
+            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address).await else {
                 shared.missing_dialled(&peer, address, None);
                 return;
             };
@@ -406,7 +405,7 @@ impl Transport {
         address: SocketAddr,
         patience: Duration,
     ) -> Result<NodeId, Error> {
-        let _turn = self.shared.far_dials.turn(address, patience).await;
+        let _turn = self.shared.far_dials.turn(address).await;
         hello::dial(&self.shared, address, None, patience).await
     }
 
@@ -596,8 +595,7 @@ impl Shared {
         let shared = Arc::clone(self);
         let peer = peer.clone();
         self.spawn(async move {
-            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address, limits::HANDSHAKE).await
-            else {
+            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address).await else {
                 shared.dial_ended(&peer, address, None);
                 return;
             };
@@ -614,10 +612,9 @@ impl Shared {
         &self,
         peer: &NodeId,
         address: SocketAddr,
-        patience: Duration,
     ) -> ControlFlow<(), Option<SemaphorePermit<'_>>> {
         let asked = clock::monotonic();
-        let Some(turn) = self.far_dials.turn(address, patience).await else {
+        let Some(turn) = self.far_dials.turn(address).await else {
             return ControlFlow::Continue(None);
         };
         if self.has_acknowledged(peer, asked.elapsed()) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quinn::FrameStats;
 
-use crate::wire::path::{PathCondition, PathReport};
+use crate::wire::path::PathReport;
 
 /// A packet of this many bytes counts as full. Pings and acks are much shorter.
 const FULL: u64 = 1_000;
@@ -13,8 +13,6 @@ const FULL: u64 = 1_000;
 const QUEUED: Duration = Duration::from_millis(50);
 /// An older round trip says nothing about the queue.
 const QUEUE_KNOWN_FOR: Duration = Duration::from_secs(5);
-/// A path counts as lossy until this many packets in a row have arrived.
-const LOSSY_FOR: u32 = 100;
 /// The most time that a peer gains by feigning long round trips.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
 
@@ -27,20 +25,11 @@ pub(super) struct AckHistory {
     newest: Instant,
     latest_rtt: Duration,
     least_rtt: Duration,
-    /// The packets that have to arrive before the last loss is forgotten.
-    lossy_for: u32,
 }
 
 impl AckHistory {
     pub(super) fn new(now: Instant) -> Self {
-        Self {
-            acked: now,
-            delivered: now,
-            newest: now,
-            latest_rtt: Duration::ZERO,
-            least_rtt: Duration::MAX,
-            lossy_for: 0,
-        }
+        Self { acked: now, delivered: now, newest: now, latest_rtt: Duration::ZERO, least_rtt: Duration::MAX }
     }
 
     pub(super) fn note_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
@@ -53,40 +42,24 @@ impl AckHistory {
             self.latest_rtt = now.saturating_duration_since(sent);
             self.least_rtt = self.least_rtt.min(self.latest_rtt);
         }
-        self.lossy_for = self.lossy_for.saturating_sub(1);
     }
 
-    pub(super) fn note_loss(&mut self, now: Instant) {
-        if !self.is_queued(now) {
-            self.lossy_for = LOSSY_FOR;
-        }
+    pub(super) fn acked_at(&self) -> Instant {
+        self.acked
     }
 
     pub(super) fn latest_rtt(&self) -> Duration {
         self.latest_rtt
     }
 
-    /// Reports the path, given the latest arrival of a frame, the smoothed round trip, and whether the window has room.
-    pub(super) fn report(
-        &self,
-        arrived: Instant,
-        smoothed: Duration,
-        has_room: bool,
-        now: Instant,
-    ) -> PathReport {
-        let condition = if self.is_queued(now) {
-            PathCondition::Queued
-        } else if self.lossy_for > 0 && has_room {
-            PathCondition::Lossy
-        } else {
-            PathCondition::Clear
-        };
+    /// Reports the path, given the latest arrival of a frame and the smoothed round trip.
+    pub(super) fn report(&self, arrived: Instant, smoothed: Duration, now: Instant) -> PathReport {
         PathReport {
             since_arrival: now.saturating_duration_since(arrived.max(self.acked)),
             since_ack: now.saturating_duration_since(self.acked),
             since_delivery: now.saturating_duration_since(self.delivered),
             answer_within: self.answer_within(smoothed, now).min(ANSWER_MAX),
-            condition,
+            is_queued: self.is_queued(now),
         }
     }
 

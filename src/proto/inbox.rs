@@ -261,7 +261,7 @@ impl Protocol {
             Part::Conflict(conflict) => self.cx.on_conflict(&mut self.swim.report_limit, from, &conflict),
             Part::PortClosed(report) => self.on_port_closed(from, &report),
             Part::InTransit(span) => {
-                self.spreader.in_transit.note(span, self.cx.now.time);
+                self.spreader.in_transit.note(&self.cx, span, from);
             }
             Part::Unknown => self.cx.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),

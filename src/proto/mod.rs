@@ -217,6 +217,7 @@ impl Protocol {
             Timer::Announce => self.announce(),
             Timer::Flush => self.flush(),
             Timer::Handoff(number) => self.review_handoff(number, paths),
+            Timer::FollowUp(zone) => self.follow_up(zone),
             Timer::Gossip => self.gossip(),
             Timer::PushPull => self.push_pull(),
             Timer::Stalled(stream) => self.give_up_stalled(stream),

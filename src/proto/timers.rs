@@ -56,6 +56,8 @@ pub(crate) enum Timer {
     Flush,
     /// A hand-off was not acknowledged in time.
     Handoff(u64),
+    /// Compare state with a zone that was sent bulk.
+    FollowUp(Option<String>),
     Gossip,
     PushPull,
     Stalled(StreamId),

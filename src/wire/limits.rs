@@ -88,8 +88,8 @@ pub(crate) const DIRECT_COMES: Duration = Duration::from_secs(20);
 pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
 pub(crate) const EXCHANGES_MAX: usize = 2;
-/// Bytes of hand-offs that wait in the stream to one relay: two minutes at 256 kbit/s. Push-pull brings further ones.
-pub(crate) const BACKLOG_LEN_MAX: usize = 4 << 20;
+/// Bytes of hand-offs that wait in the stream to one relay. A full outbox leaves fewer at 10 Mbit/s. Push-pull brings further ones.
+pub(crate) const BACKLOG_LEN_MAX: usize = 8 << 20;
 /// The number of such hand-offs.
 pub(crate) const BACKLOG_MAX: usize = 16_384;
 /// Dots in one pull. A node that lacks more starts a push-pull.

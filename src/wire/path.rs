@@ -16,15 +16,6 @@ pub(crate) struct PathReport {
     pub(crate) since_delivery: Duration,
     /// The time within which a packet should be answered at present.
     pub(crate) answer_within: Duration,
-    pub(crate) condition: PathCondition,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum PathCondition {
-    #[default]
-    Clear,
     /// Packets wait in a queue on the way.
-    Queued,
-    /// Packets were lost although none waited, and the connection has room for more.
-    Lossy,
+    pub(crate) is_queued: bool,
 }

@@ -13,10 +13,7 @@ use super::{
 use crate::{
     NodeId,
     dev::sim::{FaultKind, Pid, Step, World, micros, process::CoreInput},
-    wire::{
-        StreamEvent, limits,
-        path::{PathCondition, PathReport},
-    },
+    wire::{StreamEvent, limits, path::PathReport},
 };
 
 /// The bytes of IP, UDP and QUIC around a packet's payload.
@@ -104,8 +101,7 @@ impl World {
             let is_open = conn.ends == [EndState::Open; 2] && !conn.forgotten && !self.procs[to].paused;
             if from == pid && is_open && self.passes(from, to) && self.passes(to, from) {
                 let answer_within = self.link_of(from, to).delay * 2 + QUEUE_MAX;
-                let path =
-                    PathReport { answer_within, condition: PathCondition::Queued, ..PathReport::default() };
+                let path = PathReport { answer_within, is_queued: true, ..PathReport::default() };
                 paths.insert(self.procs[to].id.clone(), path);
             }
         }

@@ -48,7 +48,7 @@ impl Driver {
     }
 
     /// Ends the run like a killed process. The handle can be started again.
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn crash(&self) {
         self.end(self.lifecycle.run_id());
         self.peers.forget();

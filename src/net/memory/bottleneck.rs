@@ -14,15 +14,37 @@ pub(crate) struct Bottleneck {
     zones: BTreeMap<SocketAddr, usize>,
     bits_per_second: u64,
     queue_max: usize,
-    /// The times at which the queued packets of each link will have left.
-    queues: BTreeMap<[Option<usize>; 2], VecDeque<Instant>>,
+    /// The time for which another program's packets, of a fixed window, occupy each queue.
+    foreign: Duration,
+    queues: BTreeMap<[Option<usize>; 2], RouterQueue>,
     /// The bytes that the links have carried into each zone.
     carried: BTreeMap<Option<usize>, usize>,
 }
 
+#[derive(Default)]
+struct RouterQueue {
+    /// When each packet will have left, and the time that the link needs for it.
+    packets: VecDeque<(Instant, Duration)>,
+    /// The time that the link needs for all of them.
+    work: Duration,
+}
+
 impl Bottleneck {
     pub(crate) fn new(zones: BTreeMap<SocketAddr, usize>, bits_per_second: u64, queue_max: usize) -> Self {
-        Self { zones, bits_per_second, queue_max, queues: BTreeMap::new(), carried: BTreeMap::new() }
+        Self {
+            zones,
+            bits_per_second,
+            queue_max,
+            foreign: Duration::ZERO,
+            queues: BTreeMap::new(),
+            carried: BTreeMap::new(),
+        }
+    }
+
+    /// Lets another program keep packets for this time in each queue.
+    #[cfg(test)]
+    pub(crate) fn shared_with(self, foreign: Duration) -> Self {
+        Self { foreign, ..self }
     }
 
     /// Queues a packet. Returns when its last bit leaves, or `None` if it is dropped.
@@ -38,15 +60,23 @@ impl Bottleneck {
             return Some(now);
         }
         let queue = self.queues.entry([from, to]).or_default();
-        while queue.front().is_some_and(|left| *left <= now) {
-            queue.pop_front();
+        while let Some(&(left, work)) = queue.packets.front()
+            && left <= now
+        {
+            queue.packets.pop_front();
+            queue.work -= work;
         }
-        if queue.len() >= self.queue_max {
+        if queue.packets.len() >= self.queue_max {
             return None;
         }
-        let nanos = (len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?;
-        let leaves = queue.back().copied().unwrap_or(now) + Duration::from_nanos(nanos);
-        queue.push_back(leaves);
+        let work = Duration::from_nanos((len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?);
+        let mut begins = queue.packets.back().map_or(now, |(leaves, _)| *leaves);
+        if !self.foreign.is_zero() {
+            begins = begins.max(now + self.foreign + queue.work);
+        }
+        let leaves = begins + work;
+        queue.packets.push_back((leaves, work));
+        queue.work += work;
         *self.carried.entry(to).or_default() += len;
         Some(leaves)
     }

@@ -5,13 +5,13 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use super::{BATCH_LEN, BULK_FROM, BULK_LEN, Batch, Spreader};
+use super::{BATCH_LEN, BULK_LEN, Batch, Spreader};
 use crate::proto::records::signing::{SIGNED_MAX, sign_ahead};
 use crate::proto::{Protocol, Store, Time, Timer, store::SendLane};
 use crate::wire::{Packet, kind, packed};
 
 /// Consecutive updates are batched for this long: the most that batching adds to the latency of a write.
-const BATCH_TIME: Duration = Duration::from_millis(1);
+pub(super) const BATCH_TIME: Duration = Duration::from_millis(1);
 /// The most bulk bytes in flight. Further writes wait in the outbox, where newer values replace them.
 const BULK_AHEAD: usize = 6 * BULK_LEN;
 /// The most batches per flush, which bounds how long it blocks the core; the rest follows after `BATCH_TIME`.
@@ -54,7 +54,9 @@ impl Batcher {
         if self.has_updates() || store.next_lane() == Some(SendLane::Urgent) {
             return pending <= PENDING_MAX * 2;
         }
-        store.has_unspread() && pending <= PENDING_MAX && !self.is_bulk_window_full()
+        store.has_unspread()
+            && pending <= PENDING_MAX
+            && !(store.is_next_bulk() && self.is_bulk_window_full())
     }
 
     /// Whether urgent records may go ahead of the flush, which they do at most once per `BATCH_TIME`.
@@ -66,7 +68,7 @@ impl Batcher {
 
     /// Whether the next batch is bulk, and may wait for another flush.
     fn may_await_signatures(&self, store: &Store) -> bool {
-        is_bulk(store) && !self.has_updates() && self.signing_steps < SIGNING_STEPS_MAX
+        store.is_next_bulk() && !self.has_updates() && self.signing_steps < SIGNING_STEPS_MAX
     }
 
     fn is_bulk_window_full(&self) -> bool {
@@ -114,6 +116,7 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn flush(&mut self) {
+        self.send_second_copies();
         let signed_before = self.cx.io.counters.records_signed;
         let spread_before = self.cx.io.counters.records_spread;
         for _ in 0..FLUSH_MAX {
@@ -125,7 +128,7 @@ impl Protocol {
             if !self.spreader.batcher.may_flush(&self.store, self.spreader.pending()) {
                 return; // the next ack flushes again
             }
-            // Shorter batches would be simpler, but only long ones share a relay on a thin link.
+            // Shorter batches would be simpler, but only long ones may run ahead of a far relay's acks.
             if self.spreader.batcher.may_await_signatures(&self.store)
                 && sign_ahead(self, BULK_LEN, SIGNED_MAX - signed)
             {
@@ -147,7 +150,7 @@ impl Protocol {
         let mut urgent = self.spreader.batcher.take_updates(&mut payload);
         let hurries = self.store.next_lane() == Some(SendLane::Urgent);
         let may_wait = !hurries && payload.is_empty();
-        let is_bulk = is_bulk(&self.store);
+        let is_bulk = self.store.is_next_bulk();
         let limit = match (is_bulk, payload.is_empty()) {
             (true, true) => BULK_LEN,
             (true, false) => 0, // keep membership updates in a datagram
@@ -157,6 +160,10 @@ impl Protocol {
         while payload.len() < limit * 2 / 3 || payload.is_empty() {
             // Do not pad an urgent batch with ordinary records.
             if hurries && self.store.next_lane() != Some(SendLane::Urgent) {
+                break;
+            }
+            // A record of a backlog could push a small batch from its datagram onto the stream.
+            if !is_bulk && self.store.is_next_bulk() {
                 break;
             }
             let take = if is_bulk { Store::take_backlog } else { Store::take_unspread };
@@ -181,7 +188,7 @@ impl Protocol {
             return None;
         }
         let batcher = &mut self.spreader.batcher;
-        if may_wait {
+        if may_wait && is_bulk {
             batcher.signing_steps = 0;
         }
         batcher.number += 1;
@@ -202,9 +209,4 @@ impl Protocol {
         }
         Some(batch)
     }
-}
-
-/// Whether the next records of the outbox go as bulk.
-fn is_bulk(store: &Store) -> bool {
-    store.unspread_bytes() > BULK_FROM && store.next_lane() != Some(SendLane::Urgent)
 }

@@ -1,13 +1,13 @@
 //! Keeps gossip and push-pull from fetching records that are still on their way.
 //!
-//! While a thin link carries a backlog, the replicas at its two ends differ, and every pair of nodes would send the
-//! difference over it again. So the sender announces the range that the backlog is for. Until that notice expires, nodes
-//! start no routine repair across the range's border.
+//! While a link carries a backlog, the replicas at its two ends differ, and every pair of nodes would send the difference
+//! over it again. On a thin link the backlog would then never end. So the sender announces the range that the backlog is
+//! for. Until that notice expires, nodes start no routine repair between the range and the sender's zone.
 
 use std::time::Duration;
 
-use super::Spreader;
-use crate::proto::{Context, Time, store::SendLane};
+use super::{Spreader, follow_up};
+use crate::proto::{Context, Member, Time, store::SendLane};
 use crate::wire::{Packet, Span, kind, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
@@ -23,21 +23,24 @@ const REST: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct InTransit {
-    /// The time of each range's latest notice.
-    spans: SmallMap<Span, Time>,
+    /// The time of the latest notice for each range, and for each zone that sends to it.
+    spans: SmallMap<(Span, Option<String>), Time>,
     /// The first and the latest notice of a series without a rest.
     series: Option<(Time, Time)>,
 }
 
 impl InTransit {
     /// Takes a notice, and returns whether there was room for it.
-    pub(in crate::proto) fn note(&mut self, span: Span, now: Time) -> bool {
-        self.spans.retain(|other, at| *other != span && now.since(*at) < HOLDS);
-        if self.spans.len() >= SPANS_MAX || span.zone.as_ref().is_some_and(|z| z.len() > limits::ZONE_LEN_MAX)
-        {
+    pub(in crate::proto) fn note(&mut self, cx: &Context, span: Span, sender: &NodeId) -> bool {
+        let now = cx.now.time;
+        let Some(sender) = cx.members.get(sender) else { return false };
+        let is_valid = span.zone.as_ref().is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
+        let link = (span, sender.body.zone.clone());
+        self.spans.retain(|other, at| *other != link && now.since(*at) < HOLDS);
+        if self.spans.len() >= SPANS_MAX || !is_valid {
             return false;
         }
-        self.spans.insert(span, now);
+        self.spans.insert(link, now);
         self.series = match self.series {
             Some((first, last)) if now.since(last) < REST && now.since(first) < OBEYED + REST => {
                 Some((first, now))
@@ -53,31 +56,43 @@ impl InTransit {
     }
 
     /// Whether the notices began so recently that a far peer may have opened its exchange without knowing of them.
+    /// Only the sender's side counts, since the other must accept a `follow_up`.
     pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
         let is_new = self.series.is_some_and(|(first, _)| cx.now.time.since(first) < HOLDS);
-        is_new && cx.members.is_far(peer) && self.separates(cx, peer)
+        is_new
+            && cx.members.is_far(peer)
+            && cx.members.get(peer).is_some_and(|peer| self.leads(cx.members.me(), peer, cx.now.time))
     }
 
     /// Whether records are on their way to only one of this node and a peer.
     pub(in crate::proto) fn separates(&self, cx: &Context, peer: &NodeId) -> bool {
+        let me = cx.members.me();
         let now = cx.now.time;
-        if self.series.is_none_or(|(first, _)| now.since(first) >= OBEYED) {
-            return false;
-        }
-        let Some(peer) = cx.members.get(peer) else { return false };
+        self.series.is_some_and(|(first, _)| now.since(first) < OBEYED)
+            && cx.members.get(peer).is_some_and(|peer| self.leads(me, peer, now) || self.leads(peer, me, now))
+    }
+
+    /// Whether a backlog is on its way from the zone of one member to another member.
+    fn leads(&self, from: &Member, to: &Member, now: Time) -> bool {
         let mut current = self.spans.iter().filter(|(_, at)| now.since(**at) < HOLDS);
-        current.any(|(span, _)| peer.is_within(span) != cx.members.me().is_within(span))
+        current
+            .any(|((span, zone), _)| to.is_within(span) && !from.is_within(span) && from.body.zone == *zone)
     }
 }
 
 impl Spreader {
-    /// Spreads a notice for a range, unless any node has just done so.
-    pub(super) fn announce_transit(&mut self, span: &Span, now: Time) {
-        let in_transit = &mut self.in_transit;
-        if in_transit.spans.get(span).is_some_and(|at| now.since(*at) < EVERY) {
+    /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be one slow relay's.
+    pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
+        let link = (span.clone(), cx.members.my_zone().clone());
+        if self.in_transit.spans.get(&link).is_some_and(|at| cx.now.time.since(*at) < EVERY) {
             return;
         }
-        let has_room = in_transit.note(span.clone(), now);
+        let is_link_full = follow_up::keeps_pace(&cx.io, span)
+            || self.streams.quickest(&mut cx.members, span).is_some_and(|relay| self.streams.is_long(&relay));
+        if !is_link_full {
+            return;
+        }
+        let has_room = self.in_transit.note(cx, span.clone(), cx.members.my_id());
         if has_room {
             self.queue(Packet::of(kind::IN_TRANSIT, span), false);
         }

@@ -5,16 +5,14 @@
 
 use std::time::Duration;
 
-use super::{BULK_LEN, Handoff, Spreader, gossip::NEWS_AGE, streams::LONG};
+use super::{BULK_LEN, Handoff, Spreader, gossip::NEWS_AGE};
 use crate::proto::membership::{detection::closed_port::PortCue, table::members};
 use crate::proto::{Context, PathReports, Protocol, Time};
 use crate::wire::limits::{BACKLOG_MAX, VALUE_LEN_MAX};
-use crate::wire::path::{PathCondition, PathReport};
+use crate::wire::path::PathReport;
 
 /// A longer payload has a large value, since a bulk batch is full at half of this.
 pub(super) const LARGE: usize = 2 * BULK_LEN;
-/// A copy of this many bytes takes up to three packets.
-const CHEAP: usize = 4 * 1024;
 /// The bytes per millisecond that are assumed of a link which has shown nothing yet: 256 kbit/s.
 const THIN_RATE: usize = 32;
 /// The bytes per millisecond below which a stream does not count as moving.
@@ -39,10 +37,6 @@ impl Protocol {
         self.spreader.batcher.release(&handoff.batch);
         let path = paths(&handoff.to);
         match self.extend_wait(number, &mut handoff, path) {
-            Some(_) if is_early_copy_due(&self.spreader, &handoff, path) => {
-                handoff.tried.push(handoff.to.clone());
-                self.retry(number, handoff, "the path loses packets, so a copy goes early");
-            }
             Some(due) => {
                 handoff.due = due;
                 self.spreader.await_ack(&mut self.cx.io, number, handoff);
@@ -66,7 +60,7 @@ impl Protocol {
         };
         let age = now.since(handoff.sent);
         if len > LARGE {
-            announce_backlog(&mut self.spreader, &self.cx, handoff);
+            announce_backlog(&mut self.spreader, &mut self.cx, handoff);
         }
         let overdue = handoff.sent + wait;
         if now < overdue {
@@ -90,7 +84,7 @@ impl Protocol {
             }
         }
         if age >= NEWS_AGE {
-            announce_backlog(&mut self.spreader, &self.cx, handoff);
+            announce_backlog(&mut self.spreader, &mut self.cx, handoff);
         }
         Some(deadline.min(now + quiet))
     }
@@ -98,13 +92,6 @@ impl Protocol {
 
 fn time_of(bytes: usize, bytes_per_ms: usize) -> Duration {
     Duration::from_millis((bytes / bytes_per_ms) as u64)
-}
-
-/// Whether to send one cheap copy without waiting. On a far path that loses packets, that saves a round trip.
-fn is_early_copy_due(spreader: &Spreader, handoff: &Handoff, path: Option<PathReport>) -> bool {
-    path.is_some_and(|path| path.condition == PathCondition::Lossy)
-        && handoff.tried.is_empty()
-        && (handoff.stream_end.is_none() || spreader.streams.backlog(&handoff.to) <= CHEAP)
 }
 
 /// The time until which a hand-off may wait in its stream without further progress; `None` if it is in no stream.
@@ -141,9 +128,9 @@ fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
 }
 
 /// Announces a long backlog. Relays within a site do not, since under overload they all would.
-fn announce_backlog(spreader: &mut Spreader, cx: &Context, handoff: &Handoff) {
+fn announce_backlog(spreader: &mut Spreader, cx: &mut Context, handoff: &Handoff) {
     let may_announce = handoff.batch.has_local_writes || cx.members.is_far(&handoff.to);
-    if may_announce && spreader.streams.backlog(&handoff.to) >= LONG {
-        spreader.announce_transit(&handoff.span, cx.now.time);
+    if may_announce && spreader.streams.is_long(&handoff.to) {
+        spreader.announce_transit(cx, &handoff.span);
     }
 }

@@ -4,6 +4,7 @@
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
 //! - `loss_detection`: whether a hand-off is lost or still on its way. `streams`: the backlog of each relay.
+//! - `second_copies`: small updates for other zones. `follow_up`: bulk that a slow relay keeps from its zone.
 //! - `in_transit`: notices that keep repairs from repeating a backlog.
 //! - `retries`: what a hand-off's sender does with the ack, or without it.
 //! - `relays`: splitting the ring and choosing a relay for each range.
@@ -13,6 +14,7 @@
 
 mod batching;
 pub(super) mod confirm;
+mod follow_up;
 mod forwarded_polls;
 pub(super) mod gossip;
 mod helpers;
@@ -21,6 +23,7 @@ mod loss_detection;
 mod relaying;
 mod relays;
 mod retries;
+mod second_copies;
 mod streams;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -31,6 +34,7 @@ use self::helpers::{HelpRequests, is_handing_back};
 use self::{batching::Batcher, forwarded_polls::ForwardedPolls, relaying::SeenBatches, retries::Retries};
 use self::{
     in_transit::InTransit,
+    second_copies::SecondCopies,
     streams::{LONG, RelayStreams},
 };
 use crate::NodeId;
@@ -41,11 +45,11 @@ use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, limits, version_1
 const BATCH_LEN: usize = 900;
 /// The size of a bulk batch, which travels on a stream. A larger one saves acks, and delays what is queued behind it.
 const BULK_LEN: usize = 32 * 1024;
-/// A larger backlog goes as bulk: a stream costs less than datagrams that are each handled and acknowledged.
-const BULK_FROM: usize = 2 * BATCH_LEN;
 /// A longer payload fits no datagram, even at the usual MTU of 1,500 bytes.
 const STREAMED_FROM: usize = 1_350;
-/// The most hand-offs that `is_crowded` looks at. So many of the shortest are a long backlog in each of three zones.
+/// The bytes that a writer sends ahead of a far relay's acks: the window of a QUIC stream.
+const FAR_AHEAD: usize = 1 << 20;
+/// The most hand-offs that `datagram_bytes` looks at. So many of the shortest are a long backlog in each of three zones.
 const CROWD_MAX: usize = 512;
 /// From this many ranges of one batch on, upstream relays are timing out on acks that are merely late. Each of their
 /// retries starts another tree, so retrying those in turn would grow exponentially with the depth.
@@ -82,7 +86,7 @@ impl Batch {
 }
 
 /// A range of the ring, and the member that is to serve it.
-#[derive(PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 struct Route {
     to: NodeId,
     span: Span,
@@ -123,6 +127,7 @@ pub(super) struct Spreader {
     backlogged: usize,
     streams: RelayStreams,
     pub(super) in_transit: InTransit,
+    second_copies: SecondCopies,
     retries: Retries,
     seen: SeenBatches,
     /// The hand-offs of the message that is being handled, which one ack answers.
@@ -177,11 +182,28 @@ impl Spreader {
         Some(handoff)
     }
 
+    /// Arranges the repairs around a long batch that has gone to a far relay.
+    fn note_far_bulk(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
+        // New batches must not put off the follow-up of overdue ones.
+        let is_awaited = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
+        if span.zone != *cx.members.my_zone() && !is_awaited {
+            follow_up::plan(cx, relay, span);
+        }
+        if self.streams.backlog(relay) > loss_detection::LARGE {
+            self.announce_transit(cx, span); // a push-pull may be about to send it all again
+        }
+    }
+
+    /// The bytes of the unacknowledged datagrams that match.
+    fn datagram_bytes(&self, matches: impl Fn(&Handoff) -> bool) -> usize {
+        let recent = self.handoffs.values().rev().take(CROWD_MAX);
+        let theirs = recent.filter(|handoff| handoff.stream_end.is_none() && matches(handoff));
+        theirs.map(|handoff| handoff.batch.payload.len()).sum()
+    }
+
     /// Whether so many datagrams are on their way to a range that further ones would delay pings and orders.
     fn is_crowded(&self, span: &Span) -> bool {
-        let recent = self.handoffs.values().rev().take(CROWD_MAX);
-        let theirs = recent.filter(|handoff| handoff.stream_end.is_none() && handoff.span == *span);
-        theirs.map(|handoff| handoff.batch.payload.len()).sum::<usize>() >= LONG
+        self.datagram_bytes(|handoff| handoff.span == *span) >= LONG
     }
 }
 
@@ -198,11 +220,12 @@ impl Protocol {
         let stream_end =
             send_handoff(&mut self.spreader, &self.swim, &mut self.cx, number, batch, &to, &span);
         let sent = self.cx.now.time;
-        if stream_end.is_some()
-            && self.spreader.streams.backlog(&to) > loss_detection::LARGE
-            && self.cx.members.is_far(&to)
-        {
-            self.spreader.announce_transit(&span, sent); // a push-pull may be about to send it all again
+        let mut due = sent + wait;
+        if batch.payload.len() >= LONG && self.cx.members.is_far(&to) {
+            self.spreader.note_far_bulk(&mut self.cx, &to, &span);
+            if self.spreader.streams.backlog(&to) < FAR_AHEAD {
+                due = sent + batching::BATCH_TIME; // a review makes room for the next batch
+            }
         }
         let handoff = Handoff {
             batch: Arc::clone(batch),
@@ -211,7 +234,7 @@ impl Protocol {
             tried: Vec::new(),
             sent,
             wait,
-            due: sent + wait,
+            due,
             stream_end,
             is_backlog: false,
             leaf,

@@ -103,6 +103,9 @@ impl Protocol {
         } else {
             is_served(&head.span, spans) || head.origin == self.me
         };
+        for notice in parts.extract_if(.., |part| matches!(part, Part::InTransit(_))) {
+            self.deliver(&head.origin, notice); // it concerns the origin's link, and not the relay's
+        }
         if is_needless {
             self.cx.io.counters.duplicates += 1;
         } else if !known && !self.verify_for_relay(from, &mut parts) {

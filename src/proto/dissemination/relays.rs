@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use super::helpers::{HelpRequests, route_through_helpers};
-use super::streams::{LONG, RelayStreams};
-use super::{Batch, Route};
+use super::helpers::route_through_helpers;
+use super::{Batch, Route, Spreader, batching::BATCH_TIME};
 use crate::proto::membership::table::{members, settling::is_settling};
-use crate::proto::{Context, Member, Members, Protocol, RingPlace};
+use crate::proto::{Context, Member, Members, Protocol, RingPlace, Timer};
 use crate::wire::Span;
 use crate::{NodeId, NodeStatus};
 
@@ -23,11 +22,14 @@ const DIRECT_MAX: usize = 2 * FAN;
 /// The routes of one batch from this node, as they are chosen.
 struct Routing<'a> {
     batch: &'a Batch,
-    streams: &'a RelayStreams,
+    spreader: &'a Spreader,
     fanout: usize,
     is_meshed: bool,
-    help_requests: HelpRequests,
+    /// Other zones get the batch twice.
+    has_second_copies: bool,
     routes: Vec<Route>,
+    /// The routes that get the batch again, for lack of a second relay.
+    repeated: Vec<Route>,
 }
 
 impl Protocol {
@@ -35,13 +37,20 @@ impl Protocol {
     pub(super) fn delegate(&mut self, batch: &Arc<Batch>, span: Option<&Span>, from: Option<&NodeId>) {
         let ring = self.cx.members.take_ring();
         let is_meshed = self.cx.is_meshed();
-        let help_requests = self.spreader.help_requests;
         if span.is_none() {
             self.spreader.remember_own(&self.cx, batch);
         }
-        let streams = &self.spreader.streams;
+        let has_second_copies = self.spreader.second_copies.grant(batch, self.cx.now.time);
         let fanout = if batch.is_light() && self.spreader.handoffs.is_empty() { FAN_WIDE } else { FAN };
-        let mut routing = Routing { batch, streams, fanout, is_meshed, help_requests, routes: Vec::new() };
+        let mut routing = Routing {
+            batch,
+            spreader: &self.spreader,
+            fanout,
+            is_meshed,
+            has_second_copies,
+            routes: Vec::new(),
+            repeated: Vec::new(),
+        };
         if let Some(span) = span {
             if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.cx.members.my_zone() {
                 // This node is the origin's helper, and one copy crosses from here too.
@@ -60,13 +69,17 @@ impl Protocol {
                 if whole.zone == my_zone {
                     routing.split(&mut self.cx, zone, &whole, from);
                 } else {
-                    // One copy crosses to each other zone.
+                    // Another zone is one range, so that its relay makes the copies there.
                     let nodes: Vec<_> = zone.iter().collect();
                     routing.assign(&mut self.cx, &nodes, whole);
                 }
             }
         }
-        let mut routes = routing.routes;
+        let Routing { mut routes, repeated, .. } = routing;
+        for route in repeated {
+            self.spreader.second_copies.waiting.push((Arc::clone(batch), route));
+            self.cx.io.timers.set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
+        }
         if self.swim.indirect.has_paths() {
             let helpers_into =
                 |span: &Span| self.swim.indirect.helpers_into(&self.cx, members::within(&ring, span));
@@ -151,21 +164,19 @@ impl Routing<'_> {
         stretch.len()
     }
 
-    /// Assigns a range to a relay, or to two if the batch is urgent. Suspects get copies but never relay.
+    /// Assigns a range to one relay or two. Suspects get copies but never relay.
     fn assign(&mut self, cx: &mut Context, nodes: &[&RingPlace], span: Span) {
-        match self.first_relay(cx, nodes, &span) {
+        match choose_relay(cx, nodes, &[]) {
             Some(relay) if self.is_reached_better_without(cx, &relay, nodes.len()) => {
                 self.serve_directly(&cx.members, nodes, &span);
             }
-            Some(relay) => {
-                if self.batch.urgent
-                    && let Some(second) = choose_relay(cx, nodes, std::slice::from_ref(&relay))
-                    && (self.is_meshed || cx.members.can_relay(&second))
-                {
-                    self.add(second, span.clone());
-                }
-                self.add(relay, span);
+            Some(relay) if self.batch.urgent || span.zone != *cx.members.my_zone() => {
+                let second = choose_relay(cx, nodes, std::slice::from_ref(&relay));
+                let may_dial = self.batch.urgent && self.is_meshed;
+                let second = second.filter(|second| may_dial || cx.members.can_relay(second));
+                self.assign_among(&cx.members, relay, second, span);
             }
+            Some(relay) => self.add(relay, span),
             None => {
                 for node in nodes {
                     let span = Span { zone: span.zone.clone(), lo: node.hash, hi: node.hash };
@@ -175,19 +186,25 @@ impl Routing<'_> {
         }
     }
 
-    /// Long batches for another zone share one stream, since each connection adds its own window to the link's queue.
-    /// Other batches go around that stream.
-    fn first_relay(&self, cx: &mut Context, nodes: &[&RingPlace], span: &Span) -> Option<NodeId> {
-        let Some(busiest) = self.streams.busiest(&cx.members, span) else {
-            return choose_relay(cx, nodes, &[]);
-        };
-        if self.batch.payload.len() < LONG
-            && let Some(other) = choose_relay(cx, nodes, std::slice::from_ref(busiest))
-            && cx.members.can_relay(&other)
+    /// Uses the quicker of two relays, so that a slow node relays little. The other gets any second copy.
+    fn assign_among(&mut self, members: &Members, mut relay: NodeId, mut other: Option<NodeId>, span: Span) {
+        let streams = &self.spreader.streams;
+        if let Some(other) = &mut other
+            && streams.delay(members, other) < streams.delay(members, &relay)
         {
-            return Some(other);
+            std::mem::swap(other, &mut relay);
         }
-        Some(busiest.clone())
+        let crosses_twice = self.has_second_copies
+            && span.zone != *members.my_zone()
+            && [&relay].into_iter().chain(&other).any(|it| self.spreader.has_room_for_copy(it));
+        match other {
+            Some(other) if self.batch.urgent || crosses_twice => self.add(other, span.clone()),
+            None if crosses_twice && members.can_relay(&relay) => {
+                self.repeated.push(Route { to: relay.clone(), span: span.clone(), leaf: false });
+            }
+            _ => {}
+        }
+        self.add(relay, span);
     }
 
     /// Whether to serve a range directly: its relay would hand parts back, or has just started and would have to dial.
@@ -197,7 +214,7 @@ impl Routing<'_> {
         }
         let settling =
             cx.members.get(relay).is_some_and(|member| member.linked && is_settling(member, cx.now));
-        self.help_requests.needs_help(cx, relay)
+        self.spreader.help_requests.needs_help(cx, relay)
             || settling && nodes <= DIRECT_MAX && self.batch.is_worth_copying()
     }
 

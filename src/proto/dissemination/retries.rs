@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    Batch, Handoff, SPANS_RETRIED, Spreader,
+    Batch, Handoff, SPANS_RETRIED, Spreader, follow_up,
     relays::{avoid_dial, choose_relay},
     send_handoff,
     streams::LONG,
@@ -124,6 +124,9 @@ impl Spreader {
         if handoff.to == *from {
             self.streams.note_ack(handoff, io.entered);
         }
+        if handoff.batch.payload.len() >= LONG {
+            follow_up::note_ack(io, handoff);
+        }
         self.streams.release(handoff);
         self.take_handoff(number)
     }
@@ -205,7 +208,7 @@ impl Protocol {
     }
 
     /// Sends a copy of a hand-off to the next relay if that can help, and waits again.
-    pub(super) fn retry(&mut self, number: u64, mut handoff: Handoff, why: &'static str) {
+    fn retry(&mut self, number: u64, mut handoff: Handoff, why: &'static str) {
         let next =
             if handoff.leaf { handoff.to.clone() } else { next_relay(&self.swim, &mut self.cx, &handoff) };
         if !self.cx.members.is_live(&next) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Handoff;
 use crate::NodeId;
-use crate::proto::{Members, Time};
+use crate::proto::{Member, Members, Time, membership::table::members::within};
 use crate::util::small_map::SmallMap;
 use crate::wire::Span;
 
@@ -97,14 +97,22 @@ impl RelayStreams {
         self.0.get(relay).map_or(0, RelayStream::backlog)
     }
 
-    /// The relay of another zone that has the longest backlog, if that is long.
-    pub(super) fn busiest(&self, members: &Members, span: &Span) -> Option<&NodeId> {
-        if span.zone == *members.my_zone() {
-            return None;
-        }
-        let long = self.0.iter().filter(|(_, stream)| stream.backlog() >= LONG);
-        let usable =
-            long.filter(|(id, _)| members.get(id).is_some_and(|m| m.can_relay() && m.is_within(span)));
-        usable.max_by_key(|(_, stream)| stream.backlog()).map(|(id, _)| id)
+    pub(super) fn is_long(&self, relay: &NodeId) -> bool {
+        self.backlog(relay) >= LONG
+    }
+
+    /// The relay of a range with the shortest `delay`.
+    pub(super) fn quickest(&self, members: &mut Members, span: &Span) -> Option<NodeId> {
+        let ring = members.take_ring();
+        let relays = within(&ring, span).iter().map(|at| &at.node_id).filter(|id| members.can_relay(id));
+        let quickest = relays.min_by_key(|id| self.delay(members, id)).cloned();
+        members.put_ring(ring);
+        quickest
+    }
+
+    /// Estimates how long a relay would take to acknowledge a batch, by its round trip and its backlog.
+    pub(super) fn delay(&self, members: &Members, relay: &NodeId) -> Duration {
+        let rtt = members.get(relay).and_then(Member::rtt).map_or(Duration::ZERO, |rtt| rtt.smooth);
+        rtt + Duration::from_micros(self.backlog(relay) as u64) // at 8 Mbit/s
     }
 }

@@ -210,7 +210,8 @@ impl Protocol {
         let backlog_age =
             self.spreader.backlog_since(&exchange.peer).map(|since| self.cx.now.time.since(since));
         let was_caught = !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
-        let is_overtaken = self.sync_state.is_synced()
+        let is_overtaken = exchange.inbound
+            && self.sync_state.is_synced()
             && self.spreader.in_transit.has_just_separated(&self.cx, &exchange.peer);
         if !exchange.unsynced && (was_caught || is_overtaken) {
             self.sync.refuse(&mut self.cx.io, stream);

@@ -293,6 +293,11 @@ impl Store {
         self.outbox.next_lane()
     }
 
+    /// Whether the next records of the outbox are part of a backlog.
+    pub(crate) fn is_next_bulk(&self) -> bool {
+        self.outbox.is_next_bulk()
+    }
+
     /// Takes unsent records of one type and lane, at least one, and whether any is urgent.
     pub(crate) fn take_unspread(&mut self, bytes_max: usize, now: Now) -> Option<(RecordBatch, bool)> {
         self.take_unspread_up_to(self.config.max_batch_size, bytes_max, now)

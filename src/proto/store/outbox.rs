@@ -1,5 +1,5 @@
 //! The queue of unsent local writes. It refers to slots, so a key that changes faster than it spreads takes one entry
-//! and sends its latest value.
+//! and sends its latest value. Types take turns, so that none waits for the backlog of another.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,10 @@ use bytes::Bytes;
 use crate::StateType;
 use crate::proto::store::ranges::Ranges;
 use crate::types::built_in::{BuiltIn, Priority};
-use crate::util::small_map::SmallMap;
+use crate::util::{cold::ColdSort as _, small_map::SmallMap};
+
+/// More than two datagrams of one type go as bulk: a stream costs less than datagrams that are each acknowledged.
+const BULK_FROM: usize = 1_800;
 
 /// A send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,19 +53,51 @@ pub(super) struct Dirty {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
-    /// By lane, then in the order in which they were first dirtied.
-    order: BTreeMap<(SendLane, u64), Dirty>,
-    /// Invariant: maps exactly the slots in `order` to their keys there.
-    places: SmallMap<StateType, BTreeMap<u32, (SendLane, u64)>>,
+    queues: SmallMap<StateType, TypeQueue>,
     last_order: u64,
+    last_turn: u64,
+    len: usize,
     bytes: usize,
     /// The values of writes with no time to live, by their keys in `order`. They expire before they are sent.
     fleeting: BTreeMap<(SendLane, u64), Bytes>,
 }
 
+/// The unsent writes of one type.
+#[derive(Clone, Debug, Default)]
+struct TypeQueue {
+    /// By lane, then in the order in which they were first dirtied.
+    order: BTreeMap<(SendLane, u64), Dirty>,
+    /// Invariant: maps exactly the slots in `order` to their keys there.
+    places: BTreeMap<u32, (SendLane, u64)>,
+    bytes: usize,
+    /// When the type was last served, or began to wait.
+    turn: u64,
+}
+
+/// The type with the lowest rank is sent next.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SendRank {
+    lane: SendLane,
+    is_bulk: bool,
+    turn: u64,
+}
+
+impl TypeQueue {
+    fn rank(&self) -> Option<SendRank> {
+        let (&(lane, _), _) = self.order.first_key_value()?;
+        Some(SendRank { lane, is_bulk: lane != SendLane::Urgent && self.bytes > BULK_FROM, turn: self.turn })
+    }
+
+    fn oldest(&self) -> Option<u64> {
+        let lanes = [SendLane::Urgent, SendLane::State, SendLane::Bulk];
+        let firsts = lanes.into_iter().filter_map(|lane| self.order.range((lane, 0)..).next());
+        firsts.map(|((_, number), _)| *number).min()
+    }
+}
+
 impl Outbox {
     pub(super) fn is_empty(&self) -> bool {
-        self.order.is_empty()
+        self.len == 0
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -79,15 +114,23 @@ impl Outbox {
         urgent: bool,
     ) {
         let lane = SendLane::of(state_type, urgent);
-        let places = self.places.entry(state_type.clone()).or_default();
+        let queue = self.queues.entry(state_type.clone()).or_default();
+        if queue.order.is_empty() {
+            self.last_turn += 1;
+            queue.turn = self.last_turn;
+        }
         let unused = (lane, 0);
-        let at = places.entry(place).or_insert(unused);
-        let before = if *at == unused { None } else { self.order.remove(at) };
-        if before.is_some() {
+        let at = queue.places.entry(place).or_insert(unused);
+        let before = if *at == unused { None } else { queue.order.remove(at) };
+        if let Some(before) = &before {
             self.fleeting.remove(at);
+            self.bytes -= before.size;
+            queue.bytes -= before.size;
+        } else {
+            self.len += 1;
         }
         self.bytes += size;
-        self.bytes -= before.as_ref().map_or(0, |before| before.size);
+        queue.bytes += size;
         let dirty = match before {
             Some(mut dirty) if !is_new => {
                 if dirty.seq != seq {
@@ -102,12 +145,12 @@ impl Outbox {
                 Dirty { state_type: state_type.clone(), place, seq, carried: Ranges::default(), urgent, size }
             }
         };
-        self.order.insert(*at, dirty);
+        queue.order.insert(*at, dirty);
     }
 
     /// Keeps the value of a slot's queued write, which has no time to live.
     pub(super) fn keep_value(&mut self, state_type: &StateType, place: u32, value: Bytes) {
-        if let Some(at) = self.places.get(state_type).and_then(|places| places.get(&place)) {
+        if let Some(at) = self.queues.get(state_type).and_then(|queue| queue.places.get(&place)) {
             self.fleeting.insert(*at, value);
         }
     }
@@ -119,37 +162,50 @@ impl Outbox {
 
     /// The number of the oldest entry; `u64::MAX` if there is none.
     pub(super) fn oldest(&self) -> u64 {
-        let lanes = [SendLane::Urgent, SendLane::State, SendLane::Bulk];
-        let first =
-            |lane| self.order.range((lane, 0)..=(lane, u64::MAX)).next().map(|((_, number), _)| *number);
-        lanes.into_iter().filter_map(first).min().unwrap_or(u64::MAX)
+        self.queues.values().filter_map(TypeQueue::oldest).min().unwrap_or(u64::MAX)
     }
 
     pub(super) fn next_lane(&self) -> Option<SendLane> {
-        self.order.first_key_value().map(|((lane, _), _)| *lane)
+        Some(self.next_rank()?.lane)
     }
 
-    /// The entries in the order in which they will be sent.
+    pub(super) fn is_next_bulk(&self) -> bool {
+        self.next_rank().is_some_and(|rank| rank.is_bulk)
+    }
+
+    fn next_rank(&self) -> Option<SendRank> {
+        self.queues.values().filter_map(TypeQueue::rank).min()
+    }
+
+    /// The entries in the order in which the next batch takes them.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Dirty> {
-        self.order.values()
+        let mut queues: Vec<_> = self.queues.values().collect();
+        queues.cold_sort_by_key(|queue| queue.rank());
+        queues.into_iter().flat_map(|queue| queue.order.values())
     }
 
-    /// Pops the next entry with its kept value, unless `wanted` names another type or lane.
+    /// Pops the next entry with its kept value; with `wanted`, the next one of that type if it is in that lane.
     pub(super) fn pop(
         &mut self,
         wanted: Option<(&StateType, SendLane)>,
     ) -> Option<(Dirty, SendLane, Option<Bytes>)> {
-        let next = self.order.first_entry()?;
+        let queue = match wanted {
+            Some((state_type, _)) => self.queues.get_mut(state_type)?,
+            None => self.queues.values_mut().filter(|it| !it.order.is_empty()).min_by_key(|it| it.rank())?,
+        };
+        let next = queue.order.first_entry()?;
         let lane = next.key().0;
-        if wanted.is_some_and(|wanted| wanted != (&next.get().state_type, lane)) {
+        if wanted.is_some_and(|(_, wanted)| wanted != lane) {
             return None;
         }
         let value = self.fleeting.remove(next.key());
         let dirty = next.remove();
-        if let Some(places) = self.places.get_mut(&dirty.state_type) {
-            places.remove(&dirty.place);
-        }
+        queue.places.remove(&dirty.place);
+        queue.bytes -= dirty.size;
         self.bytes -= dirty.size;
+        self.len -= 1;
+        self.last_turn += 1;
+        queue.turn = self.last_turn;
         Some((dirty, lane, value))
     }
 
@@ -180,6 +236,22 @@ mod tests {
         outbox.push(&of, (8, false), 5, 10, true);
         assert_eq!(outbox.next_lane(), Some(SendLane::Urgent));
         assert_eq!(waiting(&outbox)[0], (8, vec![2, 5]));
+    }
+
+    #[test]
+    fn a_short_queue_goes_first_and_long_ones_take_turns() {
+        let mut outbox = Outbox::default();
+        for (name, places, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
+            for place in places {
+                outbox.push(&StateType::shared(name), (place, true), place.into(), size, false);
+            }
+        }
+        let places: Vec<_> = waiting(&outbox).into_iter().map(|(place, _)| place).collect();
+        assert_eq!(places, [20, 0, 10, 1, 11, 2]);
+        assert!(!outbox.is_next_bulk());
+        outbox.pop(None);
+        assert!(outbox.is_next_bulk());
+        assert_eq!(outbox.oldest(), 1);
     }
 
     /// The earlier dot must stay a gap: a peer that took it as superseded would keep the record that it deleted.

@@ -112,12 +112,12 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
 }
 
 #[test]
-fn an_update_crosses_once_to_the_hub_for_each_zone_and_once_from_there() {
+fn a_small_update_crosses_twice_for_the_hub_and_once_on_each_leg_for_a_spoke() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 3, true);
         let before = world.zones.unwrap().copies;
         time_to_all(world, star.ends().0, Options::default());
-        assert_eq!(world.zones.unwrap().copies - before, 3);
+        assert_eq!(world.zones.unwrap().copies - before, 4);
     });
 }
 

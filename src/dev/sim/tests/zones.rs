@@ -45,7 +45,7 @@ fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
             world.broadcast(&nodes[0], &StateType::shared("routes"), "web", &"x".repeat(len));
             world.run(secs(2));
         }
-        assert_eq!(world.zones.unwrap().copies - before, 2);
+        assert_eq!(world.zones.unwrap().copies - before, 3, "only the small one has a second copy");
     });
 }
 
@@ -218,17 +218,19 @@ mod slow {
     }
 
     #[test]
-    fn an_update_crosses_to_each_other_zone_about_once() {
+    fn a_small_update_crosses_to_each_zone_twice_under_a_light_load_and_otherwise_once() {
         seeds(0..4, |world| {
             let [one, ..] = three_zones(world, 10, 0.01);
-            let before = world.zones.map_or(0, |zones| zones.copies);
-            for number in 0..100 {
-                world.broadcast(&one[number % one.len()], &StateType::DRAIN, &format!("k{number}"), "on");
-                world.run(ms(200));
+            for (pause, expected) in [(ms(50), 1_200..=1_320), (ms(2), 600..=760)] {
+                let before = world.zones.map_or(0, |zones| zones.copies);
+                for number in 0..300 {
+                    world.broadcast(&one[0], &StateType::shared("routes"), &format!("k{number}"), "on");
+                    world.run(pause);
+                }
+                world.run_until(secs(10), World::all_agree);
+                let copies = world.zones.map_or(0, |zones| zones.copies) - before;
+                assert!(expected.contains(&copies), "{copies} copies of 300 updates to two other zones");
             }
-            world.run_until(secs(10), World::all_agree);
-            let copies = world.zones.map_or(0, |zones| zones.copies) - before;
-            assert!((200..=240).contains(&copies), "{copies} copies of 100 updates to two other zones");
         });
     }
 }

@@ -17,17 +17,17 @@ use tokio::{
 
 use super::{
     case::{LinkCase, SeedForm},
-    routes,
+    ms, routes,
 };
 use crate::{
-    Cluster, EventKind, EventStream, Options, SeedSource,
+    Cluster, EventKind, EventStream, Options, SeedSource, StateType,
     driver::tests::{PORT, World, address, world},
     net::memory::{Bottleneck, Weather},
     util::clock,
 };
 
 pub(super) const NAME: &str = "lb.example";
-/// The resolution of all measured times.
+/// The resolution of measured times. That of a young write is finer.
 const TICK: Duration = Duration::from_millis(10);
 
 pub(super) struct Bed {
@@ -42,6 +42,8 @@ pub(super) struct Bed {
     pub(super) suspicions: usize,
     /// The number and the bytes of all values that were written.
     pub(super) written: (usize, usize),
+    /// The nodes for which no write waits, because they are dead or slow.
+    pub(super) excused: BTreeSet<usize>,
     writes: Vec<TrackedWrite>,
     events: Vec<EventStream>,
     started: BTreeSet<SocketAddr>,
@@ -53,6 +55,7 @@ pub(super) struct Bed {
 /// Records that were written together.
 struct TrackedWrite {
     at: Instant,
+    of: StateType,
     /// The keys that have not been seen yet, each with the node that lacks it.
     missing: Vec<(String, usize)>,
     took: Duration,
@@ -98,18 +101,21 @@ impl Bed {
             deaths: Vec::new(),
             suspicions: 0,
             written: (0, 0),
+            excused: BTreeSet::new(),
             writes: Vec::new(),
             started: BTreeSet::new(),
             synced: BTreeSet::new(),
             starts: JoinSet::new(),
             _seeds_file: seeds_file,
         };
-        bed.lay_links();
+        bed.lay_routes();
+        bed.world.network.set_bottleneck(bed.zone_links());
         bed.publish_names();
         bed
     }
 
-    fn lay_links(&mut self) {
+    /// Gives each pair of zones its share of the case's round trip.
+    pub(super) fn lay_routes(&mut self) {
         let mut percents = BTreeMap::from([((0, 1), 100)]);
         let mut latencies = BTreeMap::new();
         for (from, here) in self.zones.iter().enumerate() {
@@ -120,8 +126,11 @@ impl Bed {
             }
         }
         self.world.network.set_latencies(latencies);
+    }
+
+    pub(super) fn zone_links(&self) -> Bottleneck {
         let zones = self.zones.iter().enumerate().map(|(node, zone)| (at(node), *zone)).collect();
-        self.world.network.set_bottleneck(Bottleneck::new(zones, self.case.kbit * 1_000, self.case.queue));
+        Bottleneck::new(zones, self.case.kbit * 1_000, self.case.queue)
     }
 
     fn publish_names(&self) {
@@ -140,6 +149,7 @@ impl Bed {
         let node = self.nodes[number].clone();
         let form = self.case.seeds;
         self.started.insert(at(number));
+        self.excused.remove(&number);
         match form {
             SeedForm::GrowingName => self.world.network.set_name(&seed_name(), vec![self.started.clone()]),
             SeedForm::Source => node.add_seed_source(Arc::new(Registry)),
@@ -153,6 +163,28 @@ impl Bed {
         });
     }
 
+    /// Stops a node as if its host had lost power.
+    pub(super) fn crash(&mut self, node: usize) {
+        self.world.network.unplug(at(node));
+        self.nodes[node].driver().crash();
+        self.synced.remove(&node);
+        self.excused.insert(node);
+        for write in &mut self.writes {
+            write.missing.retain(|(_, reader)| *reader != node);
+        }
+    }
+
+    /// Replaces a crashed node with one that remembers nothing.
+    pub(super) fn reinstall(&mut self, node: usize) {
+        self.nodes[node] = Cluster::new(self.nodes[node].config()).unwrap();
+        self.events[node] = self.nodes[node].events();
+    }
+
+    /// The nodes that are neither dead nor slow.
+    pub(super) fn healthy(&self) -> impl Iterator<Item = usize> {
+        (0..self.nodes.len()).filter(|node| !self.excused.contains(node))
+    }
+
     /// Cuts one zone off from the others, or with `None` ends the cut.
     pub(super) fn cut_off(&self, zone: Option<usize>) {
         for (node, its_zone) in self.zones.iter().enumerate() {
@@ -162,26 +194,37 @@ impl Bed {
 
     /// Writes `count` values of `len` bytes at once, and returns the number of this write.
     pub(super) fn write(&mut self, writer: usize, (count, len): (usize, usize)) -> usize {
-        self.write_with(writer, (count, len), Options::default())
+        self.write_with(writer, routes(), (count, len), Options::default())
+    }
+
+    /// Writes one small record of another type.
+    pub(super) fn write_aside(&mut self, writer: usize) -> usize {
+        self.write_with(writer, StateType::shared("notes"), (1, 32), Options::default())
     }
 
     /// Writes a record with the size and the urgency of a drain.
     pub(super) fn order(&mut self, writer: usize) -> usize {
-        self.write_with(writer, (1, 200), Options { urgent: true, ..Options::default() })
+        self.write_with(writer, routes(), (1, 200), Options { urgent: true, ..Options::default() })
     }
 
-    fn write_with(&mut self, writer: usize, (count, len): (usize, usize), options: Options) -> usize {
+    fn write_with(
+        &mut self,
+        writer: usize,
+        of: StateType,
+        (count, len): (usize, usize),
+        options: Options,
+    ) -> usize {
         let value = "x".repeat(len);
         let mut missing = Vec::new();
         for _ in 0..count {
             let key = self.written.0.to_string();
-            self.nodes[writer].broadcast_with(routes(), &key, &value, options).unwrap();
-            missing.extend((0..self.nodes.len()).map(|node| (key.clone(), node)));
+            self.nodes[writer].broadcast_with(of.clone(), &key, &value, options).unwrap();
+            missing.extend(self.healthy().map(|node| (key.clone(), node)));
             self.written.0 += 1;
             self.written.1 += len;
         }
         let at = clock::monotonic();
-        self.writes.push(TrackedWrite { at, missing, took: Duration::ZERO });
+        self.writes.push(TrackedWrite { at, of, missing, took: Duration::ZERO });
         self.writes.len() - 1
     }
 
@@ -223,18 +266,30 @@ impl Bed {
             if clock::monotonic() >= end {
                 return false;
             }
-            sleep(TICK).await;
+            sleep(self.tick().min(end - clock::monotonic())).await;
             self.observe_writes();
             self.observe_events();
         }
         true
     }
 
+    /// The pause that measures the latency of the youngest write within 2 %, where speed counts.
+    fn tick(&self) -> Duration {
+        let youngest = self.writes.iter().rfind(|write| !write.missing.is_empty());
+        match youngest {
+            Some(write) if !self.case.is_thin() => (write.at.elapsed() / 100).clamp(ms(1), TICK),
+            _ => TICK,
+        }
+    }
+
     fn observe_writes(&mut self) {
-        let routes = routes();
+        let now = clock::monotonic();
         for write in self.writes.iter_mut().filter(|write| !write.missing.is_empty()) {
-            write.took = write.at.elapsed();
-            while write.missing.last().is_some_and(|(key, n)| self.nodes[*n].get(&routes, key).is_some()) {
+            if now - write.at < write.took + write.took / 100 {
+                continue; // a long backlog has thousands of writes
+            }
+            write.took = now - write.at;
+            while write.missing.last().is_some_and(|(key, n)| self.nodes[*n].get(&write.of, key).is_some()) {
                 write.missing.pop();
             }
         }

@@ -100,6 +100,11 @@ impl LinkCase {
         }
     }
 
+    /// Below 2 Mbit/s, phalanx may be slow and send copies.
+    pub(super) fn is_thin(&self) -> bool {
+        self.kbit < 2_000
+    }
+
     /// The time that a link needs for these bytes.
     pub(super) fn time_of(&self, bytes: usize) -> Duration {
         Duration::from_micros(bytes as u64 * 8_000 / self.kbit)
@@ -111,6 +116,6 @@ impl LinkCase {
     }
 }
 
-fn one_of<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+pub(super) fn one_of<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[rng.usize(..choices.len())]
 }

@@ -79,6 +79,34 @@ mod slow {
         assert_eq!(bed.nodes[1].states(&routes()).len(), 6);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn far_seeds_that_reboot_beside_dead_hosts_are_not_synced_without_the_state() {
+        let mut bed = Bed::new(LinkCase {
+            zones: vec![6, 2],
+            round_trip: ms(80),
+            seeds: SeedForm::Name,
+            ..LinkCase::plain()
+        });
+        bed.world.network.set_name(&seed_name(), vec![[at(0), at(1)].into()]);
+        assert!(story::start(&mut bed).await.is_empty());
+        bed.nodes[6].broadcast(routes(), "old", "site").unwrap();
+        for node in 2..6 {
+            bed.crash(node);
+        }
+        for away in [10, 40, 100] {
+            bed.run(secs(10)).await;
+            bed.crash(0);
+            bed.crash(1);
+            bed.run(secs(away)).await;
+            for seed in [0, 1] {
+                bed.reinstall(seed);
+                bed.start(seed);
+            }
+            assert!(bed.run_until(secs(30), |bed| bed.is_synced(0)).await);
+            assert!(bed.nodes[0].get(&routes(), "old").is_some(), "after {away} s");
+        }
+    }
+
     #[test]
     fn a_new_site_joins_the_cluster_through_every_form_of_seed() {
         for &seeds in SEED_FORMS {

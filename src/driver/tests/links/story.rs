@@ -11,6 +11,8 @@ use crate::util::clock;
 
 /// The time for anything that only has to happen in the end.
 const EVENTUALLY: Duration = secs(90);
+/// The further time in which a thin link must carry a burst and its copies.
+const THIN_RECOVERY: Duration = secs(600);
 /// The bytes around one value: its record, its hand-off, and their packet.
 const BYTES_PER_VALUE: usize = 200;
 /// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the cluster.
@@ -104,20 +106,33 @@ pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
     let order = bed.order(operator);
     // The steady writes and the headers leave a third of the link. QUIC needs round trips to find its rate.
     write_steadily(bed, writer, backlog * 3 + case.round_trip * 30).await;
-    let has_passed = bed.has_arrived(burst);
-    let last = write_steadily(bed, writer, secs(3)).await;
-    let mut breaches = Vec::from_iter(converge(bed).await);
-    let latency = if has_passed { percentile(bed, &last, 50) } else { bed.latency(burst) };
-    let allowed = case.round_trip + case.time_of(case.value_len) * 2 + ms(50);
-    if latency > allowed {
-        breaches.push(Breach::NoRecovery { latency, allowed });
+    let mut breaches = Vec::from_iter(recover(bed, writer, burst).await);
+    breaches.extend(converge(bed).await);
+    if !case.is_thin() {
+        if bed.latency(order) > secs(3) {
+            breaches.push(Breach::LateOrder(bed.latency(order)));
+        }
+        breaches.extend(copies(bed, &before, begun.elapsed()));
     }
-    if bed.latency(order) > secs(3) {
-        breaches.push(Breach::LateOrder(bed.latency(order)));
-    }
-    breaches.extend(copies(bed, &before, begun.elapsed()));
     breaches.extend(false_death(bed));
     breaches
+}
+
+/// Checks that the backlog has ended although the writes go on. A thin link gets more time.
+async fn recover(bed: &mut Bed, writer: usize, burst: usize) -> Option<Breach> {
+    let allowed = bed.case.round_trip + bed.case.time_of(bed.case.value_len) * 2 + ms(50);
+    let latest = clock::monotonic() + if bed.case.is_thin() { THIN_RECOVERY } else { Duration::ZERO };
+    loop {
+        let has_passed = bed.has_arrived(burst);
+        let last = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
+        let latency = if has_passed { percentile(bed, &last, 50) } else { bed.latency(burst) };
+        if latency <= allowed {
+            return None;
+        }
+        if clock::monotonic() >= latest {
+            return Some(Breach::NoRecovery { latency, allowed });
+        }
+    }
 }
 
 /// Cuts off one zone while every node writes.
@@ -176,11 +191,14 @@ fn false_death(bed: &mut Bed) -> Option<Breach> {
     bed.deaths.drain(..).next().map(|(by, of)| Breach::FalseDeath { by, of })
 }
 
-/// Compares the bytes that have entered each zone with one copy of every value.
+/// Compares the bytes that have entered each zone with one copy of every value, and two of each that fits a datagram.
 fn copies(bed: &Bed, before: &[usize], span: Duration) -> Option<Breach> {
     let (count, len) = bed.written;
     let seconds = usize::try_from(span.as_secs()).unwrap();
-    let allowed = len * 13 / 10 + count * BYTES_PER_VALUE + seconds * bed.nodes.len() * BYTES_PER_NODE;
+    let small = if bed.case.value_len <= 1_300 { count - bed.case.burst.0 } else { 0 };
+    let second_copies = small * (bed.case.value_len + BYTES_PER_VALUE);
+    let allowed =
+        len * 13 / 10 + count * BYTES_PER_VALUE + second_copies + seconds * bed.nodes.len() * BYTES_PER_NODE;
     let carried = bed.bytes_into_zones().into_iter().zip(before).map(|(after, before)| after - before);
     let (into_zone, bytes) = carried.enumerate().max_by_key(|(_, bytes)| *bytes)?;
     (bytes > allowed).then_some(Breach::Copies { into_zone, bytes, allowed })

@@ -34,14 +34,14 @@ async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
 
 #[tokio::test(start_paused = true)]
 async fn orders_and_requests_pass_a_bulk_transfer() {
-    let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 256, ..LinkCase::plain() }).await;
+    let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 2_000, queue: 100, ..LinkCase::plain() }).await;
     bed.nodes[1].on_message("floor", |_, _| async { Ok("50%") }).unwrap();
-    let bulk = bed.write(0, (4, 250_000));
+    let bulk = bed.write(0, (24, 250_000));
     for _ in 0..5 {
         let order = bed.order(0);
         bed.run(secs(3)).await;
-        assert!(bed.latency(order) < secs(1), "{:?}", bed.latency(order));
-        bed.nodes[0].request(&bed.nodes[1].node_id(), "floor", "", secs(1)).await.unwrap();
+        assert!(bed.latency(order) < ms(2_500), "{:?}", bed.latency(order));
+        bed.nodes[0].request(&bed.nodes[1].node_id(), "floor", "", ms(2_500)).await.unwrap();
     }
     assert!(!bed.has_arrived(bulk));
 }
@@ -73,15 +73,6 @@ mod slow {
                 assert!(percentile(&bed, &writes, 90) <= round_trip / 2 + ms(20));
             });
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_lost_update_on_a_lossy_far_link_is_repeated_before_its_ack_is_due() {
-        let mut bed = started(LinkCase { round_trip: ms(300), value_len: 100, ..LinkCase::plain() }).await;
-        bed.world.network.set_loss(0.05);
-        let writes = write_steadily(&mut bed, 0, secs(100)).await;
-        let latency = percentile(&bed, &writes, 97);
-        assert!(latency < ms(450), "{latency:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::proto::{Context, Time};
-use crate::wire::path::{PathCondition, PathReport};
+use crate::wire::path::PathReport;
 
 /// The longest grace, in probe periods.
 const PERIODS: u32 = 10;
@@ -45,7 +45,7 @@ impl LatePing {
 
 /// Whether a connection that has not answered a ping is merely slow, so that another one would be no better.
 pub(super) fn is_merely_slow(path: PathReport, waited: Duration) -> bool {
-    path.since_ack < waited || path.condition == PathCondition::Queued && waited < path.answer_within
+    path.since_ack < waited || path.is_queued && waited < path.answer_within
 }
 
 /// Returns the start of the member's grace, which is now unless one has begun since its last message.

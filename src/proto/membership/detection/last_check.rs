@@ -42,6 +42,8 @@ struct Check {
     answered: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
     neighbours: usize,
+    /// The control group and those members.
+    witnesses: Vec<NodeId>,
 }
 
 /// The meaning of a suspect's silence.
@@ -116,6 +118,12 @@ impl Check {
         }
     }
 
+    /// The time by which all witnesses should have answered. A queue on the way can outlast the ping timeout.
+    fn answers_due(&self, paths: PathReports<'_>) -> Time {
+        let waits = self.witnesses.iter().filter_map(paths).map(|path| path.answer_within);
+        self.begun + waits.max().unwrap_or_default()
+    }
+
     /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a helper.
     fn silence(&self, members: &Members, lost: &LostZones, suspect: &Member, has_helper: bool) -> Silence {
         if self.neighbours == 0 {
@@ -182,8 +190,14 @@ impl Protocol {
             let for_ack = |id| self.swim.timeouts.for_ack(&self.cx, id);
             wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));
         }
-        let check =
-            Check { begun: now.time, asked: others.len(), pings, answered: 0, neighbours: neighbours.len() };
+        let check = Check {
+            begun: now.time,
+            asked: others.len(),
+            pings,
+            answered: 0,
+            neighbours: neighbours.len(),
+            witnesses: [others, neighbours].concat(),
+        };
         self.swim.checks.0.insert(suspect.clone(), check);
         self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
     }
@@ -196,15 +210,24 @@ impl Protocol {
             return;
         }
         let now = self.cx.now;
-        let Some(check) = self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect) else {
+        let Some(check) = self.swim.checks.0.get(suspect) else { return };
+        let member = self.cx.members.get(suspect);
+        let Some((member, suspicion)) = member.and_then(|member| Some((member, member.suspicion.as_ref()?)))
+        else {
+            self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect);
             return;
         };
-        let Some(member) = self.cx.members.get(suspect) else { return };
-        let Some(suspicion) = &member.suspicion else { return };
         let is_valid = check.is_valid(suspicion, self.cx.members.live(), now.time);
         let silence =
             check.silence(&self.cx.members, &self.swim.lost, member, self.zone_helper(suspect).is_some());
-        if silence == Silence::OfZone && (check.asked == 0 || check.answered > 0) {
+        let is_connected = check.asked == 0 || check.answered > 0;
+        let answers_due = check.answers_due(paths);
+        if (!is_valid || silence == Silence::OfZone) && now.time < answers_due {
+            self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), answers_due);
+            return;
+        }
+        self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect);
+        if silence == Silence::OfZone && is_connected {
             self.lose_zone_of(suspect);
         } else if is_valid && silence == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so ask again.

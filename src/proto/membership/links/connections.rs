@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::rejoin;
-use crate::NodeId;
 use crate::proto::membership::Swim;
 use crate::proto::{
     Context, Io, Member, MemberChange, Members, Now, Output, Protocol, SyncState, Time, Timer,
@@ -13,6 +12,7 @@ use crate::proto::{
 use crate::util::backoff;
 use crate::util::small_map::SmallMap;
 use crate::wire::CloseCode;
+use crate::{NodeId, NodeStatus};
 
 /// Staggers the dials of nodes that discover each other together: a handshake costs each side about 1 ms.
 const DIAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
@@ -148,10 +148,10 @@ impl Swim {
             if !member.is_live() || member.linked || !self.overlay.keeps(cx, &id) {
                 continue;
             }
-            let is_indirect = member.indirect;
+            let may_answer = !member.indirect && member.status == NodeStatus::Alive;
             cx.dial(&id);
             // A dial that is expected to time out must not hold up the others.
-            if !is_indirect {
+            if may_answer {
                 running.insert(id, cx.now.time);
             }
         }

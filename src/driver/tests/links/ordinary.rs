@@ -1,0 +1,148 @@
+//! Judges the figures of an ordinary network by what its path allows.
+
+use std::time::Duration;
+
+use super::{
+    ms,
+    scene::{OddHost, Scene},
+    score::{PAUSE, Score},
+    scorecard, secs, story,
+};
+use crate::dev::sim::band_asked_for;
+
+/// The bytes of values in a full packet.
+const PACKET: usize = 1_200;
+
+/// Returns the figures that are worse than the path explains.
+fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
+    let round_trip = scene.round_trip();
+    let times = [
+        ("median", score.median, crossing(scene)),
+        ("99th percentile", score.p99, slowest_update(scene)),
+        ("load", score.load, load_time(scene)),
+        ("write beside the load", score.aside, crossing(scene) + round_trip * 3 + ms(150)),
+        // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a second.
+        ("heal", score.heal, secs(2 + u64::from(scene.loss)) + round_trip * 6),
+        // Probes visit the dead hosts too, and each of those takes a turn.
+        ("death", score.death, secs(10 + 2 * scene.dead_zone as u64) + round_trip * 6),
+    ];
+    let late = times.into_iter().filter(|(_, took, allowed)| took > allowed);
+    late.map(|(what, took, allowed)| format!("{what}: {took:?} of {allowed:?}")).collect()
+}
+
+/// The way to another zone, and on to its other nodes.
+fn crossing(scene: &Scene) -> Duration {
+    scene.round_trip() * 55 / 100 + ms(10)
+}
+
+fn slowest_update(scene: &Scene) -> Duration {
+    let round_trip = scene.round_trip();
+    let unacknowledged = usize::try_from(round_trip.as_millis() / PAUSE.as_millis()).unwrap() + 1;
+    let in_flight = 2 * unacknowledged * (scene.links.value_len + 100);
+    let may_be_lost = scene.loss > 0 || scene.odd_host.is_some();
+    let has_second_copy = scene.links.value_len < PACKET && in_flight < PACKET;
+    if may_be_lost && !has_second_copy {
+        crossing(scene) + round_trip * 4 + ms(200)
+    } else if in_flight > 5 * PACKET {
+        crossing(scene) + round_trip * 2 // slow start
+    } else {
+        crossing(scene)
+    }
+}
+
+/// The time of one QUIC stream: slow start, and then the link's rate or a window for each round trip.
+fn load_time(scene: &Scene) -> Duration {
+    let bytes = scene.links.burst.0 * (scene.links.burst.1 + 50);
+    let packets = u32::try_from(bytes / PACKET).unwrap();
+    let window = match scene {
+        Scene { loss: 1.., .. } => 5, // TCP averages nine packets at 2 % loss
+        Scene { jitter: Duration::ZERO, .. } => 700,
+        _ => 40, // quinn drops a packet that 128 others have overtaken
+    };
+    let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window);
+    let time = scene.links.time_of(bytes) * 3 / 2 + round_trips + ms(300);
+    match scene.odd_host {
+        Some(OddHost::Slow(_)) => time * 2 + secs(3), // its share crosses again
+        _ => time,
+    }
+}
+
+/// Runs a scene of the scorecard, which must be as fast as its path allows.
+#[track_caller]
+fn judged(name: &str) -> Score {
+    let (_, scene) = scorecard::scenes().into_iter().find(|(other, _)| *other == name).unwrap();
+    let score = Score::of(&scene);
+    assert_eq!(excesses(&scene, &score), [""; 0]);
+    score
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn drawn_scenes_are_as_fast_as_their_paths_allow() {
+        let mut failed = Vec::new();
+        for sim_seed in band_asked_for().unwrap_or(0..2) {
+            let scene = Scene::drawn(sim_seed);
+            let excesses = excesses(&scene, &Score::of(&scene));
+            if !excesses.is_empty() {
+                println!("{scene:?}\n    {excesses:?}");
+                failed.push(sim_seed);
+            }
+        }
+        assert!(failed.is_empty(), "repeat a scene with PHALANX_SIM_SEED, one of {failed:?}");
+    }
+
+    #[test]
+    fn dead_hosts_delay_no_dial_to_a_live_one() {
+        assert!(judged("dead zone").heal < secs(2));
+    }
+
+    #[test]
+    fn a_queue_of_other_programs_costs_an_update_only_its_delay_and_hides_no_death() {
+        assert!(judged("backup").median < ms(300));
+    }
+
+    #[test]
+    fn a_longer_route_costs_an_update_only_its_delay() {
+        assert!(judged("new route").median < ms(220));
+    }
+
+    #[test]
+    fn a_slow_node_does_not_hold_up_its_zone() {
+        assert!(judged("slow node").load < secs(3));
+    }
+
+    #[test]
+    fn a_lost_packet_delays_no_small_update_between_zones() {
+        assert!(judged("loss").p99 <= ms(35));
+        assert!(judged("loss, lone nodes").p99 <= ms(60));
+    }
+
+    #[test]
+    fn a_dead_relay_delays_no_small_update_between_zones() {
+        assert!(judged("dying relay").p99 <= ms(35));
+    }
+
+    #[test]
+    fn a_writer_fills_a_far_link_and_another_type_passes_its_backlog() {
+        let score = judged("large load");
+        assert!(score.load < ms(2_500) && score.aside < ms(500), "{score:?}");
+    }
+
+    #[test]
+    fn packets_that_change_their_order_do_not_count_as_lost() {
+        assert!(judged("jitter").load < secs(6));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_connection_sends_a_first_window_as_a_new_one_does() {
+        let scene = Scene { age: secs(600), ..Scene::of(&[1, 1], ms(100)) };
+        let mut bed = scene.bed();
+        assert!(story::start(&mut bed).await.is_empty());
+        scene.begin_troubles(&mut bed).await;
+        let write = bed.write(0, (1, 8_000));
+        bed.run(secs(2)).await;
+        assert!(bed.latency(write) <= crossing(&scene), "{:?}", bed.latency(write));
+    }
+}

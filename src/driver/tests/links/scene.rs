@@ -1,0 +1,140 @@
+//! An ordinary network: links of at least 10 Mbit/s, with the troubles of any day.
+
+use std::{sync::Arc, time::Duration};
+
+use fastrand::Rng;
+
+use super::{
+    bed::{Bed, at},
+    case::{LinkCase, one_of},
+    ms, secs,
+};
+use crate::net::memory::Bottleneck;
+
+/// Links, and the troubles that begin once the cluster has formed.
+#[derive(Clone, Debug)]
+pub(super) struct Scene {
+    pub(super) links: LinkCase,
+    /// The share of all packets that is lost, in percent.
+    pub(super) loss: u32,
+    /// Each packet between zones takes up to this much longer, so packets change their order.
+    pub(super) jitter: Duration,
+    /// Another program keeps packets for this time in each queue between zones.
+    pub(super) foreign_queue: Duration,
+    /// A new route adds this much to the round trip.
+    pub(super) detour: Duration,
+    /// The time for which the connections have carried pings, of which 2 % were lost.
+    pub(super) age: Duration,
+    /// The number of hosts in one more zone, which has lost power.
+    pub(super) dead_zone: usize,
+    pub(super) odd_host: Option<OddHost>,
+}
+
+/// The trouble of the last host in the second zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OddHost {
+    /// It loses power among the updates.
+    Dies,
+    /// Its own link has this many kbit/s.
+    Slow(u64),
+}
+
+impl Scene {
+    /// Zones on links of 1 Gbit/s, without any trouble.
+    pub(super) fn of(zones: &[usize], round_trip: Duration) -> Self {
+        let links = LinkCase {
+            zones: zones.to_vec(),
+            round_trip,
+            kbit: 1_000_000,
+            value_len: 32,
+            burst: (125, 8_000),
+            cut: secs(45),
+            ..LinkCase::plain()
+        };
+        Self {
+            links,
+            loss: 0,
+            jitter: Duration::ZERO,
+            foreign_queue: Duration::ZERO,
+            detour: Duration::ZERO,
+            age: Duration::ZERO,
+            dead_zone: 0,
+            odd_host: None,
+        }
+    }
+
+    /// Draws links, and up to two troubles.
+    pub(super) fn drawn(sim_seed: u64) -> Self {
+        let rng = &mut Rng::with_seed(sim_seed);
+        let zones: Vec<_> = (0..rng.usize(2..=3)).map(|_| rng.usize(1..=3)).collect();
+        let mut scene = Self::of(&zones, ms(one_of(rng, &[4, 20, 50, 100, 200, 300])));
+        scene.links.sim_seed = sim_seed;
+        scene.links.kbit = one_of(rng, &[10_000, 100_000, 1_000_000, 10_000_000]);
+        scene.links.value_len = one_of(rng, &[32, 32, 700, 2_000]);
+        scene.links.burst =
+            one_of(rng, &[(2_000, 200), (125, 8_000), (500, 8_000), (1, 250_000), (8, 250_000)]);
+        scene.links.cut = secs(one_of(rng, &[4, 12, 45, 100]));
+        for _ in 0..2 {
+            match rng.u8(..8) {
+                0 => scene.loss = one_of(rng, &[1, 2]),
+                1 => scene.jitter = (scene.links.round_trip / 2).min(ms(30)),
+                2 => scene.foreign_queue = ms(one_of(rng, &[50, 250])),
+                3 => scene.detour = ms(one_of(rng, &[50, 400])),
+                4 => scene.age = secs(2 * 3_600),
+                5 => scene.dead_zone = rng.usize(2..=8),
+                6 => scene.odd_host = Some(OddHost::Dies),
+                _ => scene.odd_host = Some(OddHost::Slow(one_of(rng, &[256, 1_000, 4_000]))),
+            }
+        }
+        if scene.loss > 0 && scene.round_trip() > ms(50) {
+            scene.links.value_len = 32; // Cubic would not carry larger updates at their pace
+        }
+        scene.links.zones[1] += usize::from(scene.odd_host.is_some());
+        scene
+    }
+
+    pub(super) fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
+        change(&mut self);
+        self
+    }
+
+    /// The longest round trip between zones during the troubles.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.links.round_trip + self.detour + (self.jitter + self.foreign_queue) * 2
+    }
+
+    pub(super) fn odd_node(&self) -> usize {
+        self.links.zones[0] + self.links.zones[1] - 1
+    }
+
+    pub(super) fn bed(&self) -> Bed {
+        let mut links = self.links.clone();
+        if self.dead_zone > 0 {
+            links.zones.push(self.dead_zone);
+        }
+        Bed::new(links)
+    }
+
+    /// Begins the lasting troubles, and lets the nodes meet them.
+    pub(super) async fn begin_troubles(&self, bed: &mut Bed) {
+        let network = Arc::clone(&bed.world.network);
+        network.set_loss(0.02);
+        tokio::time::sleep(self.age).await;
+        network.set_loss(f64::from(self.loss) / 100.0);
+        network.set_far_jitter(self.jitter);
+        network.set_bottleneck(bed.zone_links().shared_with(self.foreign_queue));
+        if !self.detour.is_zero() {
+            bed.case.round_trip += self.detour;
+            bed.lay_routes();
+        }
+        if let Some(OddHost::Slow(kbit)) = self.odd_host {
+            let host = [(at(self.odd_node()), 0)].into();
+            network.add_bottleneck(Bottleneck::new(host, kbit * 1_000, self.links.queue));
+            bed.excused.insert(self.odd_node());
+        }
+        for node in bed.nodes_in(self.links.zones.len()) {
+            bed.crash(node);
+        }
+        bed.run(secs(20)).await;
+    }
+}

@@ -1,0 +1,128 @@
+//! Measures a scene: steady updates, a load, a cut and a death, one after the other. The first node writes.
+
+use std::time::Duration;
+
+use super::{
+    bed::Bed,
+    ms, on_paused_time, routes,
+    scene::{OddHost, Scene},
+    secs,
+    story::{self, percentile},
+};
+use crate::util::clock;
+
+const UPDATES: usize = 400;
+/// The pause between updates. It is prime, so that they fall into every phase of the nodes' timers.
+pub(super) const PAUSE: Duration = ms(37);
+/// The time for anything that only has to happen in the end.
+const EVENTUALLY: Duration = secs(400);
+const DEATH_MAX: Duration = secs(60);
+
+/// The figures of one run. Each time ends when the last healthy node has the news.
+#[derive(Debug, Default)]
+pub(super) struct Score {
+    pub(super) median: Duration,
+    pub(super) p99: Duration,
+    /// The bytes that enter the second zone for each update, with headers and pings.
+    pub(super) update_bytes: usize,
+    pub(super) load: Duration,
+    /// The latency of a small write of another type during the load.
+    pub(super) aside: Duration,
+    /// The bytes that enter the second zone during the load, as a percentage of its values' bytes.
+    pub(super) load_percent: usize,
+    /// From the end of a cut until both sides have the writes of that time.
+    pub(super) heal: Duration,
+    /// From a loss of power until the node is declared dead; `DEATH_MAX` if it is not.
+    pub(super) death: Duration,
+}
+
+impl Score {
+    /// Runs a scene. Panics if a write is lost, or a running node is declared dead.
+    pub(super) fn of(scene: &Scene) -> Self {
+        on_paused_time(async {
+            let mut bed = scene.bed();
+            let breaches = story::start(&mut bed).await;
+            assert!(breaches.is_empty(), "{scene:?}: {breaches:?}");
+            scene.begin_troubles(&mut bed).await;
+            let mut score = Self::default();
+            score.measure_updates(&mut bed, scene).await;
+            // Chance decides whether a slow node relays a load.
+            let loads = if matches!(scene.odd_host, Some(OddHost::Slow(_))) { 4 } else { 1 };
+            for _ in 0..loads {
+                score.measure_load(&mut bed).await;
+            }
+            bed.deaths.retain(|(_, dead)| bed.nodes[*dead].is_running());
+            assert_eq!(bed.deaths, [], "{scene:?}");
+            score.heal = time_to_heal(&mut bed).await;
+            score.death = time_to_death(&mut bed).await;
+            score
+        })
+    }
+
+    async fn measure_updates(&mut self, bed: &mut Bed, scene: &Scene) {
+        let before = bed.bytes_into_zones()[1];
+        let mut writes = Vec::new();
+        for number in 0..UPDATES {
+            if number == UPDATES / 2 && scene.odd_host == Some(OddHost::Dies) {
+                bed.crash(scene.odd_node());
+            }
+            writes.push(bed.write(0, (1, bed.case.value_len)));
+            bed.run(PAUSE).await;
+        }
+        time_until(bed, Bed::has_all_writes).await;
+        self.median = percentile(bed, &writes, 50);
+        self.p99 = percentile(bed, &writes, 99);
+        self.update_bytes = (bed.bytes_into_zones()[1] - before) / UPDATES;
+        catch_up(bed).await;
+    }
+
+    /// Keeps the worst figures of all calls.
+    async fn measure_load(&mut self, bed: &mut Bed) {
+        let before = bed.bytes_into_zones()[1];
+        let (count, len) = bed.case.burst;
+        let load = bed.write(0, (count, len));
+        bed.run(PAUSE).await;
+        let aside = bed.write_aside(0);
+        time_until(bed, Bed::has_all_writes).await;
+        self.load = self.load.max(bed.latency(load));
+        self.aside = self.aside.max(bed.latency(aside));
+        catch_up(bed).await;
+        let percent = (bed.bytes_into_zones()[1] - before) * 100 / (count * len);
+        self.load_percent = self.load_percent.max(percent);
+    }
+}
+
+/// Waits until a slow node has all records too, and late copies have crossed.
+async fn catch_up(bed: &mut Bed) {
+    let count = |node: &crate::Cluster| node.state_types().get(&routes()).copied();
+    let written = count(&bed.nodes[0]);
+    time_until(bed, |bed| bed.nodes.iter().all(|node| !node.is_running() || count(node) == written)).await;
+    bed.run(secs(3)).await;
+}
+
+async fn time_to_heal(bed: &mut Bed) -> Duration {
+    bed.cut_off(Some(1));
+    let phase = ms(bed.rng.u64(..1_000));
+    bed.run(bed.case.cut / 2 + phase).await;
+    bed.write_aside(0);
+    bed.write_aside(bed.nodes_in(1)[0]);
+    bed.run(bed.case.cut / 2).await;
+    bed.cut_off(None);
+    let took = time_until(bed, Bed::has_all_writes).await;
+    bed.run(secs(20)).await;
+    took
+}
+
+async fn time_to_death(bed: &mut Bed) -> Duration {
+    let dead = bed.nodes[0].node_id();
+    bed.crash(0);
+    let begun = clock::monotonic();
+    bed.run_until(DEATH_MAX, |bed| bed.healthy().all(|node| bed.nodes[node].is_dead(&dead))).await;
+    begun.elapsed()
+}
+
+async fn time_until(bed: &mut Bed, is_so: impl FnMut(&Bed) -> bool) -> Duration {
+    let begun = clock::monotonic();
+    assert!(bed.run_until(EVENTUALLY, is_so).await, "no end in {:?}", bed.case);
+    begun.elapsed()
+}

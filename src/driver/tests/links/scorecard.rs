@@ -1,0 +1,129 @@
+//! The scorecard: fixed scenes, compared with their recorded figures. `cargo scorecard` prints it.
+
+use std::time::Duration;
+
+use super::{
+    ms,
+    scene::{OddHost, Scene},
+    score::Score,
+    secs,
+};
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/scorecard.md");
+/// Each figure is the median of this many runs, since no seed fixes the nodes' own randomness.
+const RUNS: u64 = 3;
+/// The columns, each with the noise that a figure may have beyond a quarter of the recorded one.
+const COLUMNS: [(&str, usize); 8] = [
+    ("median", 2),
+    ("99th percentile", 10),
+    ("bytes per update", 0),
+    ("load", 500),
+    ("write beside it", 100),
+    ("its bytes, %", 0),
+    ("heal", 1_000),
+    ("death", 1_000),
+];
+
+type Figures = [usize; COLUMNS.len()];
+
+pub(super) fn scenes() -> [(&'static str, Scene); 13] {
+    let three = || Scene::of(&[3, 3, 3], ms(50));
+    let pair = |round_trip| Scene::of(&[1, 1], ms(round_trip));
+    let narrow = || Scene::of(&[2, 2], ms(20)).with(|scene| scene.links.kbit = 10_000);
+    [
+        ("one region", Scene::of(&[3, 3, 3], ms(2))),
+        ("two continents", Scene::of(&[3, 3], ms(300))),
+        ("loss", Scene { loss: 2, ..three() }),
+        ("loss, lone nodes", Scene { loss: 2, ..pair(100) }),
+        ("dying relay", Scene { odd_host: Some(OddHost::Dies), ..three() }),
+        ("slow node", Scene { odd_host: Some(OddHost::Slow(1_000)), ..Scene::of(&[3, 3], ms(40)) }),
+        ("dead zone", Scene { dead_zone: 8, ..Scene::of(&[2, 2], ms(80)) }),
+        ("large load", pair(100).with(|scene| scene.links.burst.0 = 1_500)),
+        ("narrow link", narrow().with(|scene| scene.links.burst.0 = 500)),
+        ("backup", Scene { foreign_queue: ms(250), ..narrow() }.with(|scene| scene.links.value_len = 2_000)),
+        ("new route", Scene { detour: ms(400), ..pair(20) }.with(|scene| scene.links.value_len = 2_000)),
+        ("jitter", Scene { jitter: ms(30), ..pair(100) }.with(|scene| scene.links.burst.0 = 250)),
+        (
+            "old connection",
+            Scene { age: secs(3 * 3_600), ..pair(100) }.with(|scene| scene.links.value_len = 2_000),
+        ),
+    ]
+}
+
+#[test]
+#[ignore = "takes minutes; `cargo scorecard` and `.ci/release scorecard` run it"]
+fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let mut table = row("scene", COLUMNS.map(|(name, _)| name));
+    let (text, recorded) = page.split_once(&table).unwrap();
+    table += &row("---", COLUMNS.map(|_| "--:"));
+    print!("\n{table}");
+    let mut worse = Vec::new();
+    for (name, scene) in scenes() {
+        let figures = medians(&scene);
+        print!("{}", row(name, figures));
+        table += &row(name, figures);
+        worse.extend(regressions(recorded, name, figures));
+    }
+    if std::env::var_os("SCORECARD").is_some_and(|mode| mode == "write") {
+        std::fs::write(PAGE, [text, &table].concat()).unwrap();
+    } else {
+        assert!(worse.is_empty(), "{worse:#?}\nSCORECARD=write records the new figures");
+    }
+}
+
+#[test]
+fn a_figure_beyond_its_noise_and_a_missing_row_are_regressions() {
+    let recorded = row("loss", [100; COLUMNS.len()]);
+    assert!(regressions(&recorded, "loss", [125; COLUMNS.len()]).is_empty());
+    assert_eq!(
+        regressions(&recorded, "loss", [128, 0, 0, 0, 0, 0, 0, 0]),
+        ["loss: median is 128, and was 100"]
+    );
+    assert_eq!(regressions(&recorded, "jitter", [0; COLUMNS.len()]).len(), 1);
+}
+
+fn medians(scene: &Scene) -> Figures {
+    let scenes = (0..RUNS).map(|run| scene.clone().with(|scene| scene.links.sim_seed = run));
+    let mut runs: Vec<_> = scenes.map(|scene| figures(&Score::of(&scene))).collect();
+    std::array::from_fn(|column| {
+        runs.sort_unstable_by_key(|figures| figures[column]);
+        runs[runs.len() / 2][column]
+    })
+}
+
+fn figures(score: &Score) -> Figures {
+    [
+        millis(score.median),
+        millis(score.p99),
+        score.update_bytes,
+        millis(score.load),
+        millis(score.aside),
+        score.load_percent,
+        millis(score.heal),
+        millis(score.death),
+    ]
+}
+
+fn millis(time: Duration) -> usize {
+    time.as_millis().try_into().unwrap()
+}
+
+fn row(name: &str, cells: [impl ToString; COLUMNS.len()]) -> String {
+    format!("| {name} | {} |\n", cells.map(|cell| cell.to_string()).join(" | "))
+}
+
+fn regressions(recorded: &str, name: &str, figures: Figures) -> Vec<String> {
+    let Some(cells) = recorded.lines().find_map(|line| line.strip_prefix(&format!("| {name} |"))) else {
+        return vec![format!("{name}: no figures are recorded")];
+    };
+    let mut cells = cells.split('|');
+    let mut worse = Vec::new();
+    for ((column, noise), figure) in COLUMNS.into_iter().zip(figures) {
+        let before: usize = cells.next().unwrap().trim().parse().unwrap();
+        if figure > before + before / 4 + noise {
+            worse.push(format!("{name}: {column} is {figure}, and was {before}"));
+        }
+    }
+    worse
+}

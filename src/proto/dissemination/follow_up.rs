@@ -1,0 +1,51 @@
+//! Follows up bulk for another zone with a push-pull, since a slow relay keeps its share from the whole zone.
+//!
+//! The push-pull would carry again whatever is still on its way. So it waits while the zone *keeps pace*: its relays
+//! acknowledge at the rate of an ordinary link. The zone's timer is the only state.
+
+use std::time::Duration;
+
+use super::Handoff;
+use crate::NodeId;
+use crate::proto::{Context, Io, Member, Protocol, Timer};
+use crate::wire::Span;
+
+/// The bytes per millisecond, 2 Mbit/s, below which another path may well be faster.
+const ORDINARY_RATE: usize = 250;
+/// The longest pause that earlier acks excuse. The largest value takes this long at that rate.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The round trips in which QUIC's slow start sends the largest value.
+const SLOW_START: u32 = 5;
+
+/// Gives a zone the time to acknowledge its first long batch.
+pub(super) fn plan(cx: &mut Context, relay: &NodeId, span: &Span) {
+    let rtt = cx.members.get(relay).and_then(Member::rtt).map_or(Duration::ZERO, |rtt| rtt.smooth);
+    let wait = PAUSE_MAX.max(rtt.min(PAUSE_MAX) * (SLOW_START + 1));
+    cx.io.timers.set(Timer::FollowUp(span.zone.clone()), cx.now.time + wait);
+}
+
+/// Postpones a zone's follow-up by the time that an acknowledged batch has earned.
+pub(super) fn note_ack(io: &mut Io, handoff: &Handoff) {
+    let timer = Timer::FollowUp(handoff.span.zone.clone());
+    let Some(due) = io.timers.at(&timer) else { return };
+    let earned = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
+    let latest = due.max(io.entered + PAUSE_MAX);
+    io.timers.set(timer, latest.min(due + earned));
+}
+
+pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
+    io.timers.at(&Timer::FollowUp(span.zone.clone())).is_some()
+}
+
+impl Protocol {
+    /// Starts the push-pull, as soon as one relay has all that was sent to it.
+    pub(in crate::proto) fn follow_up(&mut self, zone: Option<String>) {
+        let span = Span { zone, lo: 0, hi: u64::MAX };
+        let Some(relay) = self.spreader.streams.quickest(&mut self.cx.members, &span) else { return };
+        if self.spreader.streams.is_long(&relay) {
+            self.cx.io.timers.set(Timer::FollowUp(span.zone), self.cx.now.time + PAUSE_MAX);
+        } else {
+            self.sync_now(&relay);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Sends a small update to each other zone twice, so that neither a lost packet nor a dead relay delays it.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{Batch, Route, Spreader};
+use crate::NodeId;
+use crate::proto::{Protocol, Time};
+
+/// A writer is lightly loaded while its small batches are this far apart on average. The copies stay below 1.2 Mbit/s.
+const APART: Duration = Duration::from_millis(10);
+/// The batches that may come at once.
+const BURST: u32 = 20;
+/// The unacknowledged bytes from which a relay gets no copy. Losses can shrink a congestion window to little more.
+const IN_FLIGHT_MAX: usize = 4 * 1024;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct SecondCopies {
+    /// Each batch moves this on by `APART`, so it runs ahead of the clock under a heavy load.
+    busy_until: Time,
+    /// Copies for a zone's only relay. They wait for the next flush, or they would share a packet with the first.
+    pub(super) waiting: Vec<(Arc<Batch>, Route)>,
+}
+
+impl SecondCopies {
+    /// Counts a batch towards the load, and returns whether it gets second copies.
+    pub(super) fn grant(&mut self, batch: &Batch, now: Time) -> bool {
+        if !batch.has_local_writes || batch.needs_stream() {
+            return false;
+        }
+        let limit = now + APART * BURST;
+        self.busy_until = (self.busy_until.max(now) + APART).min(limit);
+        self.busy_until < limit
+    }
+}
+
+impl Spreader {
+    pub(super) fn has_room_for_copy(&self, relay: &NodeId) -> bool {
+        self.datagram_bytes(|handoff| handoff.to == *relay) < IN_FLIGHT_MAX
+    }
+}
+
+impl Protocol {
+    pub(super) fn send_second_copies(&mut self) {
+        for (batch, route) in std::mem::take(&mut self.spreader.second_copies.waiting) {
+            self.hand_off(&batch, route, true);
+        }
+    }
+}
