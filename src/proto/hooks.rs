@@ -78,11 +78,6 @@ impl Protocol {
         self.begin_early_exchange(peer);
     }
 
-    /// Asks for an exchange without the back-off of `sync_early`. No peer can cause this.
-    pub(super) fn sync_now(&mut self, peer: &NodeId) {
-        self.begin_exchange(peer);
-    }
-
     /// Passes on the digests of a ping or ack.
     pub(super) fn on_digests(&mut self, peer: &NodeId, theirs: &Digests) {
         self.sync_if_digests_differ(peer, theirs);

@@ -217,7 +217,11 @@ impl Protocol {
             Timer::Announce => self.announce(),
             Timer::Flush => self.flush(),
             Timer::Handoff(number) => self.review_handoff(number, paths),
-            Timer::FollowUp(zone) => self.follow_up(zone),
+            Timer::FollowUp(zone) => {
+                if let Some(relay) = self.spreader.follow_up(&mut self.cx, zone) {
+                    self.begin_exchange(&relay);
+                }
+            }
             Timer::Gossip => self.gossip(),
             Timer::PushPull => self.push_pull(),
             Timer::Stalled(stream) => self.give_up_stalled(stream),

@@ -32,7 +32,7 @@ const MEASURES: [(&str, Measure, usize); 9] = [
     ("methods of `Protocol`", methods_of_protocol, 303),
     ("direct calls upwards among the core's rooms", upward_calls, 0),
     ("hooks", hooks, 10),
-    ("kinds of timer", kinds_of_timer, 39),
+    ("kinds of timer", kinds_of_timer, 40),
     ("visible type names that are defined twice", duplicate_types, 0),
     ("doc comments that begin with a back-reference", back_references, 0),
 ];

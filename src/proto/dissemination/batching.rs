@@ -116,7 +116,9 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn flush(&mut self) {
-        self.send_second_copies();
+        for (batch, route) in std::mem::take(&mut self.spreader.second_copies.waiting) {
+            self.hand_off(&batch, route, true);
+        }
         let signed_before = self.cx.io.counters.records_signed;
         let spread_before = self.cx.io.counters.records_spread;
         for _ in 0..FLUSH_MAX {

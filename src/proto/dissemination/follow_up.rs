@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use super::Handoff;
+use super::{Handoff, Spreader};
 use crate::NodeId;
-use crate::proto::{Context, Io, Member, Protocol, Timer};
+use crate::proto::{Context, Io, Member, Timer};
 use crate::wire::Span;
 
 /// The bytes per millisecond, 2 Mbit/s, below which another path may well be faster.
@@ -37,15 +37,15 @@ pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
     io.timers.at(&Timer::FollowUp(span.zone.clone())).is_some()
 }
 
-impl Protocol {
-    /// Starts the push-pull, as soon as one relay has all that was sent to it.
-    pub(in crate::proto) fn follow_up(&mut self, zone: Option<String>) {
+impl Spreader {
+    /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it. Without one, it waits again.
+    pub(in crate::proto) fn follow_up(&self, cx: &mut Context, zone: Option<String>) -> Option<NodeId> {
         let span = Span { zone, lo: 0, hi: u64::MAX };
-        let Some(relay) = self.spreader.streams.quickest(&mut self.cx.members, &span) else { return };
-        if self.spreader.streams.is_long(&relay) {
-            self.cx.io.timers.set(Timer::FollowUp(span.zone), self.cx.now.time + PAUSE_MAX);
-        } else {
-            self.sync_now(&relay);
+        let relay = self.streams.quickest(&mut cx.members, &span)?;
+        if self.streams.is_long(&relay) {
+            cx.io.timers.set(Timer::FollowUp(span.zone), cx.now.time + PAUSE_MAX);
+            return None;
         }
+        Some(relay)
     }
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{Batch, Route, Spreader};
 use crate::NodeId;
-use crate::proto::{Protocol, Time};
+use crate::proto::Time;
 
 /// A writer is lightly loaded while its small batches are this far apart on average. The copies stay below 1.2 Mbit/s.
 const APART: Duration = Duration::from_millis(10);
@@ -36,13 +36,5 @@ impl SecondCopies {
 impl Spreader {
     pub(super) fn has_room_for_copy(&self, relay: &NodeId) -> bool {
         self.datagram_bytes(|handoff| handoff.to == *relay) < IN_FLIGHT_MAX
-    }
-}
-
-impl Protocol {
-    pub(super) fn send_second_copies(&mut self) {
-        for (batch, route) in std::mem::take(&mut self.spreader.second_copies.waiting) {
-            self.hand_off(&batch, route, true);
-        }
     }
 }
