@@ -4,27 +4,32 @@
 //! handshake ends in time. All are then repeated, so that state would last. Two rules end it:
 //!
 //! - A handshake with a host that may be far repeats its packets seldom.
-//! - Dials to a host pause while handshakes with it fail in both directions, and then take turns with other such dials.
-//!   A dead host begins no handshake, so it delays nobody.
+//! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions, or their connections are too slow
+//!   for one. Dials to far hosts then pause, and take turns afterwards. Neither dead hosts nor one slow host cause that.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Mutex,
     time::Duration,
 };
 
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     util::{clock, small_map::SmallMap, sync::lock},
-    wire::{limits::HANDSHAKE, path::FAR},
+    wire::{
+        limits::HANDSHAKE,
+        path::{FAR, PathReport},
+    },
 };
 
 /// The most hosts, and the most addresses, that are remembered. Beyond it, all are forgotten and learnt again.
 const KNOWN_MAX: usize = 4_096;
+/// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such dials calls each second.
+const ANSWER_FAR: Duration = Duration::from_millis(1_950);
+/// A path whose answers may take this long has no room for handshakes.
+const FULL: Duration = Duration::from_secs(3);
 /// The time that a full link gets to empty its queue.
 const PAUSE: Duration = Duration::from_secs(8);
 /// The longest pause before one dial. A path that works in one direction only looks like a full link for ever.
@@ -32,28 +37,37 @@ const PAUSE_MAX: Duration = Duration::from_secs(24);
 /// Dials take turns for this long after a pause, or they would fill the link again at once.
 const TURNS_FOR: Duration = Duration::from_secs(60);
 
+#[derive(Default)]
 pub(super) struct FarDials {
     /// The node has a zone, so the cluster may have several sites.
     has_zone: bool,
     /// Whether each host was far when it was last connected.
     hosts: Mutex<SmallMap<IpAddr, bool>>,
-    /// The addresses whose latest dial has had no answer, or none yet, each with the end of its pause.
-    unanswered: Mutex<SmallMap<SocketAddr, Option<Instant>>>,
-    turn: Semaphore,
+    /// The addresses whose latest dial has had no answer, or none yet.
+    unanswered: Mutex<BTreeSet<SocketAddr>>,
+    /// The host that was last too slow for a handshake, and the time of that.
+    stalled: Mutex<Option<(SocketAddr, Instant)>>,
+    /// When a link was last found full.
+    full_at: Mutex<Option<Instant>>,
+    turn: tokio::sync::Mutex<()>,
 }
 
 impl FarDials {
     pub(super) fn new(has_zone: bool) -> Self {
-        Self { has_zone, hosts: Mutex::default(), unanswered: Mutex::default(), turn: Semaphore::new(1) }
+        Self { has_zone, ..Self::default() }
     }
 
-    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration) {
+    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration, path: Option<PathReport>) {
         let mut hosts = lock(&self.hosts);
         if hosts.len() >= KNOWN_MAX {
             hosts.clear();
         }
         let ip = canonical(address).ip();
         hosts.insert(ip, least_rtt >= FAR && !ip.is_loopback());
+        drop(hosts);
+        if path.is_some_and(|path| path.is_queued && path.answer_within > FULL) {
+            self.note_stalled(address);
+        }
     }
 
     pub(super) fn note_dial(&self, address: SocketAddr) {
@@ -61,19 +75,41 @@ impl FarDials {
         if unanswered.len() >= KNOWN_MAX {
             unanswered.clear();
         }
-        unanswered.entry(canonical(address)).or_default();
+        unanswered.insert(canonical(address));
     }
 
     pub(super) fn note_answer(&self, address: SocketAddr) {
         lock(&self.unanswered).remove(&canonical(address));
     }
 
-    /// Notes an incoming handshake that has stalled. If dials to its address fail too, the link is full rather than cut.
-    pub(super) fn note_stalled(&self, address: SocketAddr) {
-        if self.is_far(address) != Some(false)
-            && let Some(pause) = lock(&self.unanswered).get_mut(&canonical(address))
-        {
-            *pause = Some(clock::monotonic() + PAUSE);
+    /// Notes an incoming handshake that has failed. If it stalled, and dials to its address fail too, the link is full rather than cut.
+    pub(super) fn note_failed_accept(&self, address: SocketAddr, took: Duration) {
+        // The dialler may give up first, after its second call.
+        let is_mutual = lock(&self.unanswered).contains(&canonical(address));
+        if took > ANSWER_FAR / 2 && is_mutual {
+            self.note_stalled(address);
+        }
+    }
+
+    fn note_stalled(&self, address: SocketAddr) {
+        if self.is_far(address) == Some(false) {
+            return;
+        }
+        let now = clock::monotonic();
+        let before = lock(&self.stalled).replace((address, now));
+        if before.is_some_and(|(other, at)| other != address && now < at + TURNS_FOR) {
+            *lock(&self.full_at) = Some(now);
+        }
+    }
+
+    /// The time that a dial waits for its answer, given the time that suits a near host.
+    pub(super) fn patience(&self, address: SocketAddr, near: Duration) -> Duration {
+        if self.end_of_pause(address).is_some() {
+            HANDSHAKE
+        } else if self.is_slow(address, near) {
+            near.max(ANSWER_FAR)
+        } else {
+            near
         }
     }
 
@@ -81,29 +117,28 @@ impl FarDials {
     pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
         // Zones may be close together, so a zone alone does not slow the search for a node that is starting.
         self.is_far(address).unwrap_or_else(|| {
-            self.has_zone && !is_brief(patience)
-                || lock(&self.hosts).values().any(|is_far| *is_far)
-                || self.end_of_pause(address).is_some()
+            let knows_far_host = lock(&self.hosts).values().any(|is_far| *is_far);
+            self.has_zone && !is_brief(patience) || knows_far_host || self.end_of_pause(address).is_some()
         })
     }
 
     /// Waits until a dial may begin. Keep the result until the dial has ended.
-    pub(super) async fn turn(&self, address: SocketAddr) -> Option<SemaphorePermit<'_>> {
-        if self.end_of_pause(address)?.elapsed() >= TURNS_FOR {
-            return None;
-        }
-        let turn = self.turn.acquire().await.ok();
+    pub(super) async fn turn(&self, address: SocketAddr) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        self.end_of_pause(address)?;
+        let turn = self.turn.lock().await;
         let latest = clock::monotonic() + PAUSE_MAX;
         while let Some(end) = self.end_of_pause(address)
             && clock::monotonic() < end.min(latest)
         {
             sleep_until(end.min(latest)).await;
         }
-        turn
+        Some(turn)
     }
 
+    /// `None` unless dials to the address take turns.
     fn end_of_pause(&self, address: SocketAddr) -> Option<Instant> {
-        *lock(&self.unanswered).get(&canonical(address))?
+        let end = (*lock(&self.full_at))? + PAUSE;
+        (end.elapsed() < TURNS_FOR && self.is_far(address) != Some(false)).then_some(end)
     }
 
     /// `None` for a host that was never connected.
@@ -137,9 +172,9 @@ mod tests {
     /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No host answers now.
     fn after_a_cut() -> FarDials {
         let dials = FarDials::new(false);
-        dials.note_connected(at(1), FAR / 10);
-        dials.note_connected(at(2), FAR);
-        dials.note_connected(at(3), FAR);
+        dials.note_connected(at(1), FAR / 10, None);
+        dials.note_connected(at(2), FAR, None);
+        dials.note_connected(at(3), FAR, None);
         for host in 1..=5 {
             dials.note_dial(at(host));
         }
@@ -147,17 +182,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_handshakes_pause_the_dials_to_that_host_alone_for_a_limited_time() {
+    async fn stalled_handshakes_with_two_far_hosts_pause_the_far_dials_for_a_limited_time() {
         let dials = after_a_cut();
-        for host in [1, 3, 4, 6] {
-            dials.note_stalled(at(host));
+        let waits = || [1, 2, 6].map(|host| dials.turn(at(host)).now_or_never().is_none());
+        for host in [1, 3, 3, 6] {
+            dials.note_failed_accept(at(host), HANDSHAKE);
         }
-        let waits = [1, 2, 3, 4, 5, 6].map(|host| dials.turn(at(host)).now_or_never().is_none());
-        assert_eq!(waits, [false, false, true, true, false, false]);
+        assert_eq!(waits(), [false; 3]);
+        dials.note_failed_accept(at(4), HANDSHAKE);
+        assert_eq!(waits(), [false, true, true]);
         let begun = clock::monotonic();
         let stalling = async {
             loop {
-                dials.note_stalled(at(3));
+                dials.note_failed_accept(at(3), HANDSHAKE);
+                dials.note_failed_accept(at(4), HANDSHAKE);
                 tokio::time::sleep(HANDSHAKE).await;
             }
         };

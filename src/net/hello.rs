@@ -43,8 +43,6 @@ use crate::{
 
 /// A dial unanswered for this long is diagnosed with `reach`.
 const PROMPT: Duration = Duration::from_secs(1);
-/// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such dials calls each second.
-const ANSWER_FAR: Duration = Duration::from_millis(1_950);
 /// How long an earlier process with the newcomer's id has to prove that it is alive.
 const INCUMBENT: Duration = Duration::from_millis(500);
 /// Time limit for the welcome, including the peer's check for an incumbent.
@@ -66,10 +64,7 @@ pub(crate) async fn accept(
     #[cfg(feature = "metrics")]
     shared.host.handshake(false, result(&ended), begun.elapsed());
     if let Err(closed) = ended {
-        // The dialler gives up at about the same time as this side, so either may end a stalled handshake.
-        if begun.elapsed() > ANSWER_FAR / 2 {
-            shared.far_dials.note_stalled(remote);
-        }
+        shared.far_dials.note_failed_accept(remote, begun.elapsed());
         shared.refused(remote, &closed);
     } else {
         shared.far_dials.note_answer(remote);
@@ -357,6 +352,13 @@ pub(crate) async fn dial(
     expected: Option<&NodeId>,
     patience: Duration,
 ) -> Result<NodeId, Error> {
+    let asked = clock::monotonic();
+    let turn = shared.far_dials.turn(address).await;
+    if let Some(peer) =
+        expected.filter(|peer| turn.is_some() && shared.has_acknowledged(peer, asked.elapsed()))
+    {
+        return Ok(peer.clone()); // it has answered during the wait
+    }
     shared.counters.dials.one();
     #[cfg(feature = "metrics")]
     let begun = clock::monotonic();
@@ -396,8 +398,7 @@ async fn dial_once(
     if let Some(obstacle) = reachability::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(obstacle.text));
     }
-    let patience =
-        if shared.far_dials.is_slow(address, patience) { patience.max(ANSWER_FAR) } else { patience };
+    let patience = shared.far_dials.patience(address, patience);
     let handshake = handshake::connect(shared, &endpoint, address, patience)
         .map_err(|error| Closed::lost(error.to_string()))?;
     let connection = answer(shared, address, patience, handshake)

@@ -48,7 +48,6 @@ mod tls;
 
 use std::{
     net::{IpAddr, SocketAddr},
-    ops::ControlFlow,
     pin::Pin,
     sync::{
         Arc, Mutex,
@@ -63,7 +62,7 @@ use rustls::pki_types::UnixTime;
 use serde::Serialize;
 use tokio::{
     runtime::Handle,
-    sync::{Notify, Semaphore, SemaphorePermit},
+    sync::{Notify, Semaphore},
     task::JoinSet,
 };
 
@@ -372,10 +371,6 @@ impl Transport {
         let shared = Arc::clone(&self.shared);
         let peer = peer.clone();
         self.shared.spawn(async move {
-            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address).await else {
-                shared.missing_dialled(&peer, address, None);
-                return;
-            };
             let end = clock::monotonic() + limits::ANSWER;
             let failure = loop {
                 let left = end.saturating_duration_since(clock::monotonic());
@@ -405,7 +400,6 @@ impl Transport {
         address: SocketAddr,
         patience: Duration,
     ) -> Result<NodeId, Error> {
-        let _turn = self.shared.far_dials.turn(address).await;
         hello::dial(&self.shared, address, None, patience).await
     }
 
@@ -595,32 +589,12 @@ impl Shared {
         let shared = Arc::clone(self);
         let peer = peer.clone();
         self.spawn(async move {
-            let ControlFlow::Continue(_turn) = shared.await_turn(&peer, address).await else {
-                shared.dial_ended(&peer, address, None);
-                return;
-            };
             let result = match shared.ban_of(&peer) {
                 None => hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE).await.map(drop),
                 Some(closed) => Err(closed.refusal(address)),
             };
             shared.dial_ended(&peer, address, result.err());
         });
-    }
-
-    /// Waits until a dial may begin. Breaks if the peer has acknowledged a packet meanwhile, which makes the dial needless.
-    async fn await_turn(
-        &self,
-        peer: &NodeId,
-        address: SocketAddr,
-    ) -> ControlFlow<(), Option<SemaphorePermit<'_>>> {
-        let asked = clock::monotonic();
-        let Some(turn) = self.far_dials.turn(address).await else {
-            return ControlFlow::Continue(None);
-        };
-        if self.has_acknowledged(peer, asked.elapsed()) {
-            return ControlFlow::Break(());
-        }
-        ControlFlow::Continue(Some(turn))
     }
 
     fn has_acknowledged(&self, peer: &NodeId, within: Duration) -> bool {

@@ -89,11 +89,7 @@ impl Spreader {
         }
         let is_link_full = follow_up::keeps_pace(&cx.io, span)
             || self.streams.quickest(&mut cx.members, span).is_some_and(|relay| self.streams.is_long(&relay));
-        if !is_link_full {
-            return;
-        }
-        let has_room = self.in_transit.note(cx, span.clone(), cx.members.my_id());
-        if has_room {
+        if is_link_full && self.in_transit.note(cx, span.clone(), cx.members.my_id()) {
             self.queue(Packet::of(kind::IN_TRANSIT, span), false);
         }
     }

@@ -59,8 +59,11 @@ impl Protocol {
             None => retry.of(&self.cx.members, &handoff.to, len),
         };
         let age = now.since(handoff.sent);
-        if len > LARGE {
-            announce_backlog(&mut self.spreader, &mut self.cx, handoff);
+        // Relays within a site announce no backlog, since under overload they all would.
+        let is_announcer = handoff.batch.has_local_writes || self.cx.members.is_far(&handoff.to);
+        let may_announce = is_announcer && self.spreader.streams.is_long(&handoff.to);
+        if may_announce && len > LARGE {
+            self.spreader.announce_transit(&mut self.cx, &handoff.span);
         }
         let overdue = handoff.sent + wait;
         if now < overdue {
@@ -83,8 +86,8 @@ impl Protocol {
                 self.check_port(&handoff.to, PortCue::MissedHandoff);
             }
         }
-        if age >= NEWS_AGE {
-            announce_backlog(&mut self.spreader, &mut self.cx, handoff);
+        if may_announce && age >= NEWS_AGE {
+            self.spreader.announce_transit(&mut self.cx, &handoff.span);
         }
         Some(deadline.min(now + quiet))
     }
@@ -125,12 +128,4 @@ fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
         return false;
     }
     members::within(cx.members.ring(), &handoff.span).iter().any(|at| at.node_id != handoff.to)
-}
-
-/// Announces a long backlog. Relays within a site do not, since under overload they all would.
-fn announce_backlog(spreader: &mut Spreader, cx: &mut Context, handoff: &Handoff) {
-    let may_announce = handoff.batch.has_local_writes || cx.members.is_far(&handoff.to);
-    if may_announce && spreader.streams.is_long(&handoff.to) {
-        spreader.announce_transit(cx, &handoff.span);
-    }
 }

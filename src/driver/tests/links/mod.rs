@@ -40,6 +40,23 @@ fn on_paused_time<T>(case: impl Future<Output = T>) -> T {
 mod slow {
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn two_large_sites_meet_again_over_a_thin_link() {
+        let mut bed = bed::Bed::new(LinkCase {
+            zones: vec![9, 9],
+            round_trip: ms(80),
+            queue: 100,
+            ..LinkCase::plain()
+        });
+        assert!(story::start(&mut bed).await.is_empty());
+        bed.cut_off(Some(0));
+        bed.run(secs(40)).await;
+        bed.case.kbit = 256;
+        bed.world.network.set_bottleneck(bed.zone_links());
+        bed.cut_off(None);
+        assert!(bed.run_until(secs(300), bed::Bed::is_one_cluster).await);
+    }
+
     #[test]
     fn drawn_cases_keep_the_promises_of_links() {
         let mut failed = Vec::new();
