@@ -254,6 +254,19 @@ groups:
             It confirms no order, and a restart would lose the latest ones. The summary line of `phalanx top` has the cause;
             check the free space and the rights of `state-dir`.
 
+      - alert: PhalanxStoreGrowing
+        # A record or a tombstone takes about 100 bytes besides its key and value.
+        expr: >-
+          predict_linear((phalanx_stored_bytes + 100 * (phalanx_records + phalanx_tombstones))[1h:1m], 86400) > 1e9
+          and delta(phalanx_stored_bytes[1h]) > 0.01 * phalanx_stored_bytes
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: "The type {{ $labels.type }} grows, and will take over 1 GB at {{ $labels.node_id }} in a day"
+          description: >-
+            Every node keeps all of it in memory. If `phalanx_records` grows, give the entries a time to live. If
+            `phalanx_tombstones` grows, a program removes many permanent or absent keys.
+
       - alert: PhalanxPoolDegraded
         expr: 0 < phalanx_pool_backends_ready / phalanx_pool_backends < 0.5
         for: 10m

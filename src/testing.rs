@@ -47,6 +47,7 @@ use tokio::{
 
 use crate::{
     Authority, Cluster, Config, Error, NodeId,
+    driver::test_versions::TestVersions,
     net::memory::{self, Bottleneck, Network, Weather},
     util::sync::lock,
 };
@@ -72,7 +73,7 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 /// wait for them with [`until`](Self::until).
 ///
 /// The wall clock is the machine's and barely advances during a test. All nodes therefore look freshly started, and
-/// compare their state more often than they later would.
+/// compare their state more often than they later would. They share one version clock, so the later write always wins.
 pub struct TestCluster {
     network: Arc<Network>,
     nodes: Vec<Cluster>,
@@ -110,6 +111,7 @@ impl TestCluster {
         let authority = Authority::generate("test")?;
         let network = Network::new(7, Weather::default());
         memory::enter(&network);
+        let _versions = TestVersions::enter(); // the nodes keep it
         let mut cluster = Self { network, nodes: Vec::new(), parts: Mutex::default() };
         for number in 0..nodes {
             let config = Config {
@@ -254,7 +256,7 @@ mod tests {
     async fn all_nodes_are_synced_at_the_start() {
         for size in [1, 3] {
             for node in TestCluster::start(size).await.unwrap().iter() {
-                node.wait_synced(Duration::ZERO).await.unwrap();
+                assert!(node.is_synced());
             }
         }
     }
@@ -283,7 +285,7 @@ mod tests {
     async fn a_lone_node_whose_seed_is_missing_starts_unsynced() {
         let configure = |_, config| Config { seeds: vec![address(9).to_string()], ..config };
         let cluster = TestCluster::start_with(1, configure).await.unwrap();
-        assert!(cluster[0].wait_synced(Duration::ZERO).await.is_err());
+        assert!(!cluster[0].is_synced());
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,8 +10,11 @@ impl Cluster {
     /// Opens the shared map of this name, before or after [`start`](Self::start). Its entries are the records of
     /// [`StateType::shared`] with that name, which nodes without the map store and spread too.
     ///
-    /// The first call decodes the stored entries before it returns, so open a large map before the start. While a handle
-    /// exists, further calls return the same map. Each map has a thread, and does not keep the node alive.
+    /// The first call decodes the stored entries before it returns, so open a large map before the start. The map stays
+    /// open for as long as the cluster exists, so further calls are cheap. It does not keep the node alive.
+    ///
+    /// Values are decoded on one thread for all maps or, while that is quick, on the runtime. So `T` must not block in its
+    /// `Deserialize` or `Drop`.
     ///
     /// # Errors
     /// [`Error::InvalidStateType`] unless the name has 1 to 64 bytes without control characters; [`Error::ReservedName`];
@@ -28,8 +31,7 @@ impl Cluster {
         Map::open(&self.0.maps, self.driver(), of)
     }
 
-    /// Like [`map`](Self::map), for the records of [`StateType::per_node`]: each node writes its own entries. The map stays
-    /// open for as long as the cluster exists.
+    /// Like [`map`](Self::map), for the records of [`StateType::per_node`]: each node writes its own entries.
     ///
     /// # Errors
     /// The errors of [`map`](Self::map), with [`Error::WrongKind`] if this node knows the name as shared.

@@ -218,7 +218,7 @@ impl Cluster {
     /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first. After a
     /// [hand-over](Self::take_over), the inherited state is enough if no peer answers for 2 s.
     ///
-    /// Use this as a load balancer's readiness check. A `limit` of zero checks without waiting.
+    /// [`is_synced`](Self::is_synced) checks without waiting, as does a `limit` of zero.
     ///
     /// # Errors
     /// [`Error::Timeout`] after `limit`; [`Error::NotRunning`] if the node is not running or stops meanwhile.
@@ -244,6 +244,14 @@ impl Cluster {
     /// ```
     pub async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
         self.driver().wait_synced(limit).await
+    }
+
+    /// Whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load balancer's readiness check.
+    ///
+    /// A node that is not running is not synced, and neither is one with `enabled = false`.
+    #[must_use]
+    pub fn is_synced(&self) -> bool {
+        self.driver().has_applied_sync()
     }
 
     /// Makes this running node an issuer until it stops: it enrols hosts that show a [`Token`](crate::Token), and renews

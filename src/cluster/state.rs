@@ -157,7 +157,10 @@ impl Cluster {
     }
 
     /// Asks every alive node that shares the type whether it stores the record under `key`, until all do or `limit` is
-    /// over. For a per-node type this means the local node's record. If there is no such record, all lack it.
+    /// over. For a per-node type this means the local node's record.
+    ///
+    /// If the record was removed, the nodes that confirm the removal lack it, and the others count as silent. If this node knows
+    /// nothing of the key, it asks nobody, and reports that all lack it.
     ///
     /// # Errors
     /// [`Error::NotRunning`], also during the wait; the errors of [`remove`](Self::remove).

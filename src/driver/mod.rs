@@ -29,6 +29,8 @@ mod results;
 mod running;
 mod table_access;
 mod table_types;
+#[cfg(feature = "testing")]
+pub(crate) mod test_versions;
 #[cfg(test)]
 mod tests;
 mod transport_host;
@@ -63,6 +65,7 @@ pub(crate) use self::{
     delivery::{
         change_queue::TableInput,
         events::{Listening, Publishable, Subscribers},
+        map_queue::{MapInput, MapQueue, MapReader},
         threads::Threads,
     },
     lifecycle::{
@@ -72,6 +75,7 @@ pub(crate) use self::{
     running::Fallback,
     table_access::{MemberValues, RecordEditor},
     table_types::{ANY_RECORD, RecordCheck},
+    yielding::StreamTurn,
 };
 pub use self::{
     delivery::{
@@ -82,7 +86,10 @@ pub use self::{
     results::{CloseInfo, Explanation, Started, Synced},
 };
 /// The core's types, for `Cluster` and the maps. Tables use `table_access`.
-pub(crate) use crate::proto::{Presence, Protocol as Core, store::StoredWrite};
+pub(crate) use crate::proto::{
+    Presence, Protocol as Core,
+    store::{MapBatch, SendLane, is_worth_prolonging},
+};
 use crate::{
     ClusterEvent, Config, Error, Identity, Membership, NodeId, NodeInfo, NodeStatus, StateType, Status,
     identity::Policy,
@@ -126,6 +133,8 @@ pub(crate) struct Driver {
     lifecycle: Lifecycle,
     /// The version clock, which also ticks while the node is stopped.
     versions: Lamport,
+    #[cfg(feature = "testing")]
+    test_versions: Option<Arc<test_versions::TestVersions>>,
     made: SystemTime,
     #[cfg(feature = "authority")]
     enrolment: identity::enrolment::EnrolmentState,
@@ -163,6 +172,13 @@ impl Driver {
             last_epoch: 0,
         };
         let threads = Arc::<Threads>::default();
+        let lifecycle = Lifecycle::default();
+        lifecycle.note_enabled(config.enabled);
+        let versions = Lamport::default();
+        #[cfg(feature = "testing")]
+        let test_versions = test_versions::TestVersions::current();
+        #[cfg(feature = "testing")]
+        let versions = test_versions.as_ref().map_or(versions, |shared| shared.clock());
         Ok(Arc::new(Self {
             off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
             sources: Mutex::default(),
@@ -184,8 +200,10 @@ impl Driver {
             channels: Arc::new(Channels::new(Arc::clone(&threads))),
             threads,
             settings: Mutex::new(settings),
-            lifecycle: Lifecycle::default(),
-            versions: Lamport::default(),
+            lifecycle,
+            versions,
+            #[cfg(feature = "testing")]
+            test_versions,
             made: clock::wall_now(),
             #[cfg(feature = "authority")]
             enrolment: identity::enrolment::EnrolmentState::default(),
@@ -277,6 +295,10 @@ impl Driver {
 
     /// Gives the core a command; `None` if the node does not run.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
+        #[cfg(feature = "testing")]
+        if let Some(versions) = &self.test_versions {
+            versions.advance();
+        }
         self.run()?.command(command)
     }
 

@@ -131,6 +131,8 @@ struct Core {
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
     is_sealed: bool,
+    /// The present step takes a peer's message. Its task holds no other lock, so it may serve the maps afterwards.
+    is_receiving: bool,
     /// The peak length of each protocol queue since the last report.
     #[cfg(feature = "metrics")]
     longest: [usize; crate::proto::QUEUES],
@@ -199,6 +201,7 @@ impl Running {
         let result = input(core, now);
         self.feed_key(&mut core.protocol, now);
         let lines = self.settle(core);
+        core.is_receiving = false;
         #[cfg(feature = "metrics")]
         core.note_queues();
         #[cfg(feature = "metrics")]
@@ -227,21 +230,23 @@ impl Running {
         Some(presences.map(since).collect())
     }
 
-    /// Asks which nodes store a record. The answer arrives within `limit`, unless the run ends.
+    /// Asks which nodes store the last write to a key. The answer arrives within `limit`, unless the run ends. Also returns
+    /// whether that write is a tombstone.
     pub(super) fn confirm(
         &self,
         state_type: &StateType,
         key: &str,
         limit: Duration,
-    ) -> Option<oneshot::Receiver<Holders>> {
+    ) -> Option<(oneshot::Receiver<Holders>, bool)> {
         let (send, receive) = oneshot::channel();
         let confirm = |core: &mut Core, now| {
             core.last_ticket += 1;
             core.tickets.insert(core.last_ticket, send);
             core.protocol.confirm(state_type, key, limit, core.last_ticket, now);
+            core.protocol.last_write(state_type, key).is_some_and(|last| last.deleted)
         };
-        self.step_if(|_| true, confirm)?;
-        Some(receive)
+        let is_removal = self.step_if(|_| true, confirm)?;
+        Some((receive, is_removal))
     }
 
     pub(super) fn waiting(&self) -> watch::Receiver<u64> {
@@ -283,7 +288,8 @@ impl Running {
     pub(super) fn take(&self, way: &'static str, input: impl FnOnce(&mut Protocol, Now)) -> u64 {
         #[cfg(feature = "metrics")]
         let mut took = Duration::ZERO;
-        let taken = self.step(|protocol, now| {
+        let receive = |Core { protocol, is_receiving, .. }: &mut Core, now| {
+            *is_receiving = true;
             #[cfg(feature = "metrics")]
             let begun = clock::monotonic();
             let before = protocol.records_taken();
@@ -291,7 +297,8 @@ impl Running {
             #[cfg(feature = "metrics")]
             (took = begun.elapsed());
             protocol.records_taken() - before
-        });
+        };
+        let taken = self.step_if(|_| true, receive);
         #[cfg(feature = "metrics")]
         if taken > Some(0) {
             self.meter.applied(way, took);

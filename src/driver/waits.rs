@@ -20,6 +20,11 @@ use crate::{
 };
 
 impl Driver {
+    /// Whether the core is synced, and its readers have applied that state.
+    pub(crate) fn has_applied_sync(&self) -> bool {
+        self.lifecycle.is_synced()
+    }
+
     pub(crate) async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let mut synced = run.synced();

@@ -3,6 +3,7 @@
 //! Work is counted rather than timed, so that the readers of changes get their turns on paused time too.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll};
 
 use tokio::task::yield_now;
 
@@ -16,8 +17,8 @@ const VERIFICATION: usize = TURN / 8;
 pub(super) struct WorkTurn(AtomicUsize);
 
 impl WorkTurn {
-    pub(super) fn note_change(&self) {
-        self.0.fetch_add(1, Relaxed);
+    pub(super) fn note_changes(&self, count: usize) {
+        self.0.fetch_add(count, Relaxed);
     }
 
     pub(super) fn note_verification(&self) {
@@ -29,5 +30,23 @@ impl WorkTurn {
             self.0.store(0, Relaxed);
             yield_now().await;
         }
+    }
+}
+
+/// The items that a stream has yielded since its reader gave way.
+#[derive(Default)]
+pub(crate) struct StreamTurn(usize);
+
+impl StreamTurn {
+    /// Counts an item, or makes the reader's task yield first.
+    pub(crate) fn poll_proceed(&mut self, cx: &Context<'_>) -> Poll<()> {
+        self.0 += 1;
+        // A waker without data belongs to no task. `now_or_never` has one, and would take a pause for the last item.
+        if self.0 <= TURN || cx.waker().data().is_null() {
+            return Poll::Ready(());
+        }
+        self.0 = 0;
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 }

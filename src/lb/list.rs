@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::live_nodes::{Live, Moment};
 use super::registers::{TableWrite, Unreadable, shared_key};
 use super::table::{AttachedTable, Changes, TableLogic};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
 
 /// A value that a list can hold.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 use siphasher::sip::SipHasher13;
 
 use crate::driver::Presence;
-pub(crate) use crate::map::feed::Moment;
+pub(crate) use crate::map::link::Moment;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets it. Such a node is

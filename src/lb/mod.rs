@@ -110,6 +110,7 @@ pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 mod validate;
+pub(crate) mod views;
 
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::drain::are_apart;

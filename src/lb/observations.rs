@@ -8,7 +8,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::live_nodes::{Live, Moment, Sight};
 use super::registers::{NodeReports, Register, Registers, TableWrite};
 use super::table::{Changes, TableLogic};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{NodeId, StateChange, StateType, util::sync::DeferredLogs};
 
 /// Views recomputed in one call, which bounds how long a report waits for the lock.

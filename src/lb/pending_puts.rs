@@ -5,7 +5,7 @@
 
 use std::{borrow::Borrow, collections::BTreeMap};
 
-use crate::map::feed::ROOM;
+use crate::lb::table::feed::ROOM;
 
 /// The number of pending puts of each key.
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! Attaches a table's logic to a cluster: passes it the changes of a feed, performs its writes and notifies subscribers.
 
 mod changes;
+pub(super) mod feed;
 mod follower;
 mod logic;
 mod writes;
@@ -10,12 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::Duration;
 
 pub use self::changes::{Change, ChangeStream};
+use self::feed::{Feed, Follower, ROOM};
 use self::writes::Flush;
 pub(crate) use self::{changes::Changes, logic::TableLogic};
 use super::live_nodes::{Live, Moment};
 use crate::driver::{Driver, RecordCheck, Subscribers};
-use crate::map::feed::{Feed, FeedLink, Follower, ROOM};
-use crate::map::views::Views;
+use crate::lb::views::Views;
+use crate::map::link::FeedLink;
 use crate::util::debug_log::LogPause;
 use crate::util::sync::{lock, read, write};
 use crate::{Cluster, Error, NodeId, StateType, Subscription};
@@ -76,9 +78,14 @@ impl<H: TableLogic> AttachedTable<H> {
         });
         let table = Self { shared, types, views, node }; // detaches on an early return
         let follower: Arc<dyn Follower> = table.shared.clone();
-        let feed = Feed::new(driver, &follower, &table.types, table.shared.absence);
+        let mut feed = Feed::new(driver, &follower, &table.types, table.shared.absence);
         let subscribers = Arc::clone(&table.shared.subscribers);
-        feed.spawn(&table.shared.link, "phalanx-table", move || subscribers.begin())?; // delivers earlier changes
+        let deliver_earlier_changes = move || subscribers.begin();
+        table.shared.link.spawn(
+            "phalanx-table",
+            deliver_earlier_changes,
+            Box::new(move |cx| feed.work(cx)),
+        )?;
         Ok(table)
     }
 

@@ -1,34 +1,42 @@
 //! The public stream of a map's changes.
 
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::{fmt, pin::Pin, sync::Arc};
 
 use futures_core::Stream;
 
 use super::{entries::MapEntries, replica::Replica};
+use crate::driver::StreamTurn;
 
 /// A map's present entries, and then its changes: see [`Map::changes`](crate::Map::changes).
 ///
-/// Each item is a key with its new value, or with `None` if it was removed or has expired. The stream keeps its map open,
-/// lasts across restarts of the node, and ends when the last handle of the cluster is dropped.
+/// Each item is a key with its new value, or with `None` if it was removed or has expired. The stream lasts across restarts
+/// of the node, and ends when the last handle of the cluster is dropped.
 #[must_use = "streams do nothing unless polled"]
 pub struct MapChanges<V> {
     replica: Arc<Replica>,
     entries: Arc<MapEntries<V>>,
     id: u64,
+    turn: StreamTurn,
 }
 
 impl<V> MapChanges<V> {
     pub(super) fn new(replica: &Arc<Replica>, entries: &Arc<MapEntries<V>>) -> Self {
         replica.expire_local();
-        Self { replica: Arc::clone(replica), entries: Arc::clone(entries), id: entries.add_stream() }
+        Self {
+            replica: Arc::clone(replica),
+            entries: Arc::clone(entries),
+            id: entries.add_stream(),
+            turn: StreamTurn::default(),
+        }
     }
 }
 
 impl<V> Stream for MapChanges<V> {
     type Item = (String, Option<Arc<V>>);
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        ready!(self.turn.poll_proceed(cx));
         self.replica.expire_local();
         self.entries.poll_stream(self.id, cx)
     }

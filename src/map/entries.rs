@@ -2,14 +2,17 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use super::{fingerprints::RecordName, sharded::SHARDS, views::Views};
-use crate::{
-    Error, Value,
-    util::{small_map::SmallMap, sync::lock},
-};
+use serde::de::DeserializeOwned;
+use smol_str::SmolStr;
+
+use super::rows::{MapRow, RowSource, Rows};
+use super::sharded::SHARDS;
+use crate::util::sync::{guarded, lock};
+use crate::{Error, NodeId, Value, util::small_map::SmallMap};
 
 /// The keys that a new stream lists at once. It lists the others as it is read, so that it never holds up a writer.
 const LISTED_AT_ONCE: usize = 1_024;
@@ -19,19 +22,34 @@ pub(super) type AnyEntry = Arc<dyn Any + Send + Sync>;
 /// A key, and its value unless it was removed.
 pub(super) type KeyChange<V> = (String, Option<Arc<V>>);
 
+/// A new row for a record.
+pub(super) struct RowChange<'a> {
+    pub(super) key: &'a str,
+    /// The writer.
+    pub(super) node: &'a NodeId,
+    pub(super) epoch: u64,
+    pub(super) source: RowSource,
+    pub(super) row: MapRow<dyn Any + Send + Sync>,
+}
+
 /// The part of a map that knows the program's type. The rest is compiled once for all types.
 pub(super) trait TypedEntries: Any + Send + Sync {
-    fn decode(&self, value: &Value) -> Result<AnyEntry, Error>;
-    /// Shows a result of `decode`, or nothing. Returns what that replaces, which the caller drops outside its locks.
-    fn show(&self, name: &RecordName, entry: Option<AnyEntry>) -> Option<AnyEntry>;
+    fn decode(&self, value: &[u8]) -> Result<AnyEntry, Error>;
+    /// Applies a change unless the map has a later one. Returns the value that has lost, to be dropped outside the locks.
+    fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry>;
+    fn drop_rows_below(&self, number: u64);
+    /// Shows and hides entries by the present members.
+    fn follow_members(&self) {}
+    fn unreadable(&self) -> usize;
     /// Ends each stream once it is drained.
     fn close(&self);
 }
 
 pub(super) struct MapEntries<V> {
-    views: Views<V>,
-    /// Locked while `views` changes, so that a stream sees both or neither.
-    streams: Mutex<Streams>,
+    rows: Rows<V>,
+    unreadable: AtomicUsize,
+    /// Locked while `rows` changes, so that a stream sees both or neither. Boxed, to keep it off the cache line of `rows`.
+    streams: Box<Mutex<Streams>>,
 }
 
 #[derive(Default)]
@@ -46,44 +64,92 @@ struct Streams {
 struct Unreported {
     /// The first shard whose keys are not listed yet. Changes from there on need no note.
     next_shard: usize,
-    listed: Vec<Arc<str>>,
+    listed: Vec<SmolStr>,
     /// Each changed key with its turn, and whether the reader may have a value for it.
-    changed: BTreeMap<Arc<str>, (u64, bool)>,
-    turns: BTreeMap<u64, Arc<str>>,
+    changed: BTreeMap<SmolStr, (u64, bool)>,
+    turns: BTreeMap<u64, SmolStr>,
     last_turn: u64,
     waker: Option<Waker>,
 }
 
 impl<V> Default for MapEntries<V> {
     fn default() -> Self {
-        Self { views: Views::default(), streams: Mutex::default() }
+        Self { rows: Rows::default(), unreadable: AtomicUsize::new(0), streams: Box::default() }
+    }
+}
+
+impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T> {
+    fn decode(&self, value: &[u8]) -> Result<AnyEntry, Error> {
+        Ok(Arc::new(Value::decode_readable::<T>(value)?))
+    }
+
+    fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry> {
+        Some(self.set(change.key, change.row.typed(), change.source)?)
+    }
+
+    fn drop_rows_below(&self, number: u64) {
+        for key in (0..SHARDS).flat_map(|shard| self.rows.keys_in(shard, number)) {
+            discard(self.set(&key, MapRow::empty(number), RowSource::Queue));
+        }
+    }
+
+    fn unreadable(&self) -> usize {
+        self.unreadable_count()
+    }
+
+    fn close(&self) {
+        self.end_streams();
     }
 }
 
 impl<V> MapEntries<V> {
-    pub(super) fn views(&self) -> &Views<V> {
-        &self.views
+    pub(super) fn rows(&self) -> &Rows<V> {
+        &self.rows
     }
 
-    /// Replaces or removes an entry, and returns the old one.
-    pub(super) fn set(&self, key: &Arc<str>, new: Option<&Arc<V>>) -> Option<Arc<V>> {
-        let mut streams = lock(&self.streams);
-        let old = self.views.set(key, new);
-        if old.is_none() && new.is_none() {
-            return None;
+    pub(super) fn unreadable_count(&self) -> usize {
+        self.unreadable.load(Relaxed)
+    }
+
+    pub(super) fn count_unreadable(&self, was_so: bool, is_so: bool) {
+        if is_so && !was_so {
+            self.unreadable.fetch_add(1, Relaxed);
+        } else if was_so && !is_so {
+            self.unreadable.fetch_sub(1, Relaxed);
         }
+    }
+
+    /// Replaces or removes an entry, for a caller that orders the changes itself.
+    pub(super) fn replace(&self, key: &str, value: Option<Arc<V>>) {
+        match value {
+            Some(_) => self.set(key, MapRow { value, ..MapRow::empty(0) }, RowSource::Program),
+            None => self.set(key, MapRow::empty(0), RowSource::Queue),
+        };
+    }
+
+    /// Stores a row unless the key has a later one. Returns the value that has lost.
+    fn set(&self, key: &str, mut row: MapRow<V>, source: RowSource) -> Option<Arc<V>> {
+        let is_present = row.value.is_some();
+        let is_unreadable = row.is_unreadable();
+        let mut streams = lock(&self.streams);
+        if !self.rows.swap_if_later(key, &mut row, source) {
+            return row.value;
+        }
+        let was_present = row.value.is_some();
+        self.count_unreadable(row.is_unreadable(), is_unreadable);
         for stream in streams.by_id.values_mut() {
-            if stream.next_shard == SHARDS || self.views.shard_of(key) < stream.next_shard {
-                stream.note(key, old.is_some(), new.is_some());
+            let is_listed = stream.next_shard == SHARDS || self.rows.shard_of(key) < stream.next_shard;
+            if is_listed && (was_present || is_present) {
+                stream.note(key, was_present, is_present);
             }
         }
-        old
+        row.value
     }
 
     pub(super) fn add_stream(&self) -> u64 {
         let mut streams = lock(&self.streams);
         let mut stream = Unreported::default();
-        stream.list_keys(&self.views);
+        stream.list_keys(&self.rows);
         streams.last_id += 1;
         let id = streams.last_id;
         streams.by_id.insert(id, stream);
@@ -99,7 +165,7 @@ impl<V> MapEntries<V> {
         let mut streams = lock(&self.streams);
         let is_closed = streams.is_closed;
         let Some(stream) = streams.by_id.get_mut(&id) else { return Poll::Ready(None) };
-        let change = stream.next_present(&self.views).or_else(|| stream.next_changed(&self.views));
+        let change = stream.next_present(&self.rows).or_else(|| stream.next_changed(&self.rows));
         if change.is_none() && !is_closed {
             stream.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -117,15 +183,16 @@ impl<V> MapEntries<V> {
 }
 
 impl Unreported {
-    fn note(&mut self, key: &Arc<str>, was_present: bool, is_present: bool) {
+    fn note(&mut self, key: &str, was_present: bool, is_present: bool) {
         match self.changed.get(key) {
             // The key came and went unseen. Forgetting it bounds the memory of a reader that has stalled.
             Some((_, false)) if !is_present => self.forget(key),
             Some(_) => {}
             None => {
                 self.last_turn += 1;
-                self.changed.insert(Arc::clone(key), (self.last_turn, was_present));
-                self.turns.insert(self.last_turn, Arc::clone(key));
+                let key = SmolStr::new(key);
+                self.changed.insert(key.clone(), (self.last_turn, was_present));
+                self.turns.insert(self.last_turn, key);
                 self.wake();
             }
         }
@@ -137,31 +204,31 @@ impl Unreported {
         }
     }
 
-    fn list_keys<V>(&mut self, views: &Views<V>) {
+    fn list_keys<V>(&mut self, rows: &Rows<V>) {
         while self.next_shard < SHARDS && self.listed.len() < LISTED_AT_ONCE {
-            self.listed.extend(views.keys_in(self.next_shard));
+            self.listed.extend(rows.keys_in(self.next_shard, u64::MAX));
             self.next_shard += 1;
         }
     }
 
     /// The next of the entries with which the stream begins.
-    fn next_present<V>(&mut self, views: &Views<V>) -> Option<KeyChange<V>> {
+    fn next_present<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
         loop {
             if self.listed.is_empty() {
-                self.list_keys(views);
+                self.list_keys(rows);
             }
             let key = self.listed.pop()?;
             self.forget(&key);
-            if let Some(value) = views.get(&key) {
-                return Some((key.to_string(), Some(value)));
+            if let Some(value) = rows.get(&key) {
+                return Some((key.as_str().into(), Some(value)));
             }
         }
     }
 
-    fn next_changed<V>(&mut self, views: &Views<V>) -> Option<KeyChange<V>> {
+    fn next_changed<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
         let (_, key) = self.turns.pop_first()?;
         self.changed.remove(&key);
-        Some((key.to_string(), views.get(&key)))
+        Some((key.as_str().into(), rows.get(&key)))
     }
 
     fn wake(&mut self) {
@@ -169,4 +236,9 @@ impl Unreported {
             waker.wake();
         }
     }
+}
+
+/// Drops values of the program, whose `Drop` may panic.
+pub(super) fn discard<T>(values: T) {
+    guarded("the drop of a map's value", || drop(values));
 }

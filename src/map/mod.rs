@@ -1,27 +1,27 @@
-//! Follows a type of the store from outside the core: typed maps for programs, and the base of `lb`'s tables.
+//! Typed maps: decoded copies of the store's types.
 //!
 //! ```text
-//! store ──► feed ──┬─► replica ──► entries ──► Map, NodeMap, MapChanges
-//!                  └─► a table of `lb`
+//! store ──► the driver's queue ──► replica ──► entries ──► rows ──► Map, NodeMap, MapChanges
 //! ```
 //!
-//! `feed` passes a type's changes to one follower. A map's follower is a `replica`, which decodes them, and keeps its own
-//! books in `fingerprints` and `deadlines`. Readers of maps and tables see `views`. `open_maps` lists a node's maps.
+//! A `replica` decodes the changes of one type, and makes the program's writes. `entries` tells the streams of them, and
+//! `node_entries` hides those of departed nodes. `open_maps` lists a node's maps, whose thread `link` runs. The tables of `lb`
+//! use `link` and `sharded` too.
 
 mod changes;
 mod deadlines;
 mod entries;
-pub(crate) mod feed;
-mod fingerprints;
+pub(crate) mod link;
+mod node_entries;
 mod open_maps;
 mod per_node;
 mod replica;
+mod rows;
 pub(crate) mod sharded;
 mod shared;
 #[cfg(test)]
 #[cfg(feature = "testing")]
 mod tests;
-pub(crate) mod views;
 
 pub(crate) use self::open_maps::OpenMaps;
 pub use self::{changes::MapChanges, per_node::NodeMap, shared::Map};

@@ -1,21 +1,26 @@
-//! The maps of one node, so that opening a name again costs no second copy.
+//! The maps of one node, and their common thread. A map stays open, so opening its name again decodes nothing.
 
 use std::any::{Any, TypeId};
-use std::sync::{Arc, RwLock, Weak};
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, RwLock};
 
-use super::{entries::TypedEntries, replica::Replica};
+use super::link::{FeedLink, NextTurn};
+use super::{
+    entries::TypedEntries,
+    replica::{Replica, check_kind},
+};
 use crate::driver::Driver;
-use crate::util::sync::{read, write};
+use crate::util::sync::{lock, read, write};
 use crate::{Error, StateType, util::small_map::SmallMap};
 
 /// The maps by name and by the program's type.
-#[derive(Default)]
-pub(crate) struct OpenMaps(RwLock<SmallMap<(StateType, TypeId), OpenMap>>);
+type Replicas = RwLock<SmallMap<(StateType, TypeId), Arc<Replica>>>;
 
-struct OpenMap {
-    replica: Weak<Replica>,
-    /// Keeps a map open without handles if its entries depend on it: it renews them, or has their only copy.
-    _kept: Option<Arc<Replica>>,
+#[derive(Default)]
+pub(crate) struct OpenMaps {
+    replicas: Arc<Replicas>,
+    /// The link to the thread, which the first map starts.
+    link: Mutex<Option<Arc<FeedLink>>>,
 }
 
 impl OpenMaps {
@@ -23,17 +28,18 @@ impl OpenMaps {
         &self,
         driver: &Arc<Driver>,
         of: StateType,
-        empty: fn() -> E,
+        empty: impl Fn() -> E,
     ) -> Result<(Arc<Replica>, Arc<E>), Error> {
         let replica = self.find_or_add(driver, (of, TypeId::of::<E>()), &|| Arc::new(empty()))?;
-        let entries: Arc<dyn Any + Send + Sync> = replica.entries();
+        replica.fill(driver);
+        let entries: Arc<dyn Any + Send + Sync> = replica.entries().clone();
         Ok((replica, entries.downcast().expect("a map is listed under the type of its entries")))
     }
 
-    /// The type of the open map that has this name.
+    /// The type of the map with this name, if that is in use.
     pub(crate) fn named(&self, name: &str) -> Option<StateType> {
-        let maps = read(&self.0);
-        let found = maps.iter().find(|((of, _), map)| of.as_str() == name && map.is_open());
+        let maps = read(&self.replicas);
+        let found = maps.iter().find(|((of, _), map)| of.as_str() == name && map.is_in_use());
         found.map(|((of, _), _)| of.clone())
     }
 
@@ -43,31 +49,53 @@ impl OpenMaps {
         id: (StateType, TypeId),
         empty: &dyn Fn() -> Arc<dyn TypedEntries>,
     ) -> Result<Arc<Replica>, Error> {
-        if let Some(open) = read(&self.0).get(&id).and_then(|map| map.replica.upgrade()) {
-            return Ok(open);
+        if let Some(open) = read(&self.replicas).get(&id) {
+            return Ok(Arc::clone(open));
         }
-        let new = Replica::open(driver, id.0.clone(), empty())?; // unlocked: it runs the program's decoder
-        let is_kept = id.0.is_per_node() || !driver.is_enabled();
-        let mut maps = write(&self.0);
-        if let Some(quicker) = maps.get(&id).and_then(|map| map.replica.upgrade()) {
-            return Ok(quicker);
-        }
-        maps.retain(|_, map| map.is_open());
-        maps.insert(id, OpenMap { replica: Arc::downgrade(&new), _kept: is_kept.then(|| Arc::clone(&new)) });
-        Ok(new)
+        let of = id.0.clone();
+        driver.read(|core| check_kind(core, &of)).transpose()?;
+        let link = self.start_thread(driver)?;
+        let mut replicas = write(&self.replicas);
+        Ok(Arc::clone(replicas.entry(id).or_insert_with(|| Replica::new(driver, link, of, empty()))))
     }
-}
 
-impl OpenMap {
-    fn is_open(&self) -> bool {
-        self.replica.strong_count() > 0
+    fn start_thread(&self, driver: &Arc<Driver>) -> Result<Arc<FeedLink>, Error> {
+        let mut started = lock(&self.link);
+        if let Some(link) = &*started {
+            return Ok(Arc::clone(link));
+        }
+        let link = Arc::new(FeedLink::new(driver));
+        let own = Arc::clone(&link);
+        let replicas = Arc::clone(&self.replicas);
+        link.spawn("phalanx-map", || (), Box::new(move |cx| work(&own, &replicas, cx)))?;
+        Ok(Arc::clone(started.insert(link)))
     }
 }
 
 impl Drop for OpenMaps {
     fn drop(&mut self) {
-        for replica in read(&self.0).values().filter_map(|map| map.replica.upgrade()) {
-            replica.close();
+        if let Some(link) = &*lock(&self.link) {
+            link.close();
+        }
+        let replicas = std::mem::take(&mut *write(&self.replicas));
+        for replica in replicas.values() {
+            replica.entries().close();
         }
     }
+}
+
+/// Serves the maps in turn, until none has work.
+fn work(link: &FeedLink, replicas: &Replicas, cx: &std::task::Context<'_>) -> NextTurn {
+    link.set_waker(cx);
+    while !link.is_closed()
+        && let Some(driver) = link.driver()
+    {
+        let replicas: Vec<_> = read(replicas).values().cloned().collect(); // a decoder runs without this lock
+        let due = replicas.iter().filter_map(|replica| replica.work(&driver)).min();
+        let rest = due.map(|due| due.saturating_sub(link.now()));
+        if rest.is_none_or(|rest| !rest.is_zero()) {
+            return ControlFlow::Continue(rest);
+        }
+    }
+    ControlFlow::Break(())
 }

@@ -4,12 +4,9 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::entries::{AnyEntry, MapEntries, TypedEntries};
-use super::{MapChanges, OpenMaps, fingerprints::RecordName, replica::Replica, views::Views};
-use crate::{Error, NodeId, Spread, StateType, Value, WriteOptions, driver::Driver};
-
-/// The values of one key, by the node that wrote each.
-type ByNode<T> = BTreeMap<NodeId, Arc<T>>;
+use super::node_entries::{ByNode, NodeEntries};
+use super::{MapChanges, OpenMaps, replica::Replica, rows::Rows};
+use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 
 /// A map in which each node has its own value under a key: see [`Cluster::node_map`](crate::Cluster::node_map). Clones are
 /// cheap.
@@ -42,37 +39,30 @@ pub struct NodeMap<T> {
     typed: Arc<NodeEntries<T>>,
 }
 
-struct NodeEntries<T> {
-    /// Invariant: no entry is empty.
-    entries: Arc<MapEntries<ByNode<T>>>,
-    /// The answer for an absent key.
-    nobody: Arc<ByNode<T>>,
-}
-
 /// Reads.
 impl<T> NodeMap<T> {
     /// The nodes that have a key, with their values; empty if none has. This neither decodes nor allocates.
     #[must_use]
     pub fn get(&self, key: &str) -> Arc<ByNode<T>> {
-        self.views().get(key).unwrap_or_else(|| Arc::clone(&self.typed.nobody))
+        self.rows().get(key).unwrap_or_else(|| Arc::clone(&self.typed.nobody))
     }
 
     /// Whether any node has a key.
     #[must_use]
     pub fn contains_key(&self, key: &str) -> bool {
-        self.views().look(key, |nodes| nodes.is_some())
+        self.rows().contains_key(key)
     }
 
     /// A copy of all entries, by key and node. It may have only some of the changes that happen during the call.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Arc<ByNode<T>>> {
-        self.views().all()
+        self.rows().all()
     }
 
     /// The number of keys that any node has.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.views().len()
+        self.rows().len()
     }
 
     /// Whether no node has an entry.
@@ -84,18 +74,18 @@ impl<T> NodeMap<T> {
     /// Like [`Map::changes`](crate::Map::changes). Each item has all values of its key, or `None` once no node has the key.
     /// A peer that writes an equal value again causes no item.
     pub fn changes(&self) -> MapChanges<ByNode<T>> {
-        MapChanges::new(&self.replica, &self.typed.entries)
+        MapChanges::new(&self.replica, &self.typed.shown)
     }
 
     /// Like [`Map::unreadable`](crate::Map::unreadable), for the entries of the members.
     #[must_use]
     pub fn unreadable(&self) -> usize {
-        self.replica.unreadable()
+        self.typed.shown.unreadable_count()
     }
 
-    fn views(&self) -> &Views<ByNode<T>> {
+    fn rows(&self) -> &Rows<ByNode<T>> {
         self.replica.expire_local();
-        self.typed.entries.views()
+        self.typed.shown.rows()
     }
 }
 
@@ -122,7 +112,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     /// # Errors
     /// The errors of [`Map::insert_confirmed`](crate::Map::insert_confirmed).
     pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
-        self.replica.insert_confirmed(key, Value::encode_readable(value)?, limit).await
+        self.insert(key, value)?;
+        self.replica.confirm(key, limit).await
     }
 
     /// Removes this node's value under a key, if it has one. Other nodes keep theirs.
@@ -134,31 +125,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     }
 
     pub(crate) fn open(maps: &OpenMaps, driver: &Arc<Driver>, of: StateType) -> Result<Self, Error> {
-        let (replica, typed) =
-            maps.open(driver, of, || NodeEntries { entries: Arc::default(), nobody: Arc::default() })?;
+        let (replica, typed) = maps.open(driver, of, || NodeEntries::new(driver.members()))?;
         Ok(Self { replica, typed })
-    }
-}
-
-impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T> {
-    fn decode(&self, value: &Value) -> Result<AnyEntry, Error> {
-        Ok(Arc::new(value.decode_readable::<T>()?))
-    }
-
-    fn show(&self, name: &RecordName, entry: Option<AnyEntry>) -> Option<AnyEntry> {
-        let node = name.node.as_ref()?;
-        let mut nodes = self.entries.views().get(&name.key).map(Arc::unwrap_or_clone).unwrap_or_default();
-        if let Some(entry) = entry {
-            nodes.insert(node.clone(), entry.downcast().expect("`decode` has made it"));
-        } else {
-            nodes.remove(node)?;
-        }
-        let nodes = (!nodes.is_empty()).then(|| Arc::new(nodes));
-        Some(self.entries.set(&name.key, nodes.as_ref())?)
-    }
-
-    fn close(&self) {
-        self.entries.end_streams();
     }
 }
 

@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::entries::{AnyEntry, MapEntries, TypedEntries};
-use super::{MapChanges, OpenMaps, fingerprints::RecordName, replica::Replica, views::Views};
+use super::{MapChanges, OpenMaps, entries::MapEntries, replica::Replica, rows::Rows};
 use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 
 /// A map from strings to `T` that all nodes share: see [`Cluster::map`](crate::Cluster::map). Clones are cheap.
@@ -45,25 +44,25 @@ impl<T> Map<T> {
     #[must_use]
     #[inline]
     pub fn get(&self, key: &str) -> Option<Arc<T>> {
-        self.views().get(key)
+        self.rows().get(key)
     }
 
     /// Whether a key has a value.
     #[must_use]
     pub fn contains_key(&self, key: &str) -> bool {
-        self.views().look(key, |value| value.is_some())
+        self.rows().contains_key(key)
     }
 
     /// A copy of all entries. It may have only some of the changes that happen during the call.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Arc<T>> {
-        self.views().all()
+        self.rows().all()
     }
 
     /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.views().len()
+        self.rows().len()
     }
 
     /// Whether the map has no entry.
@@ -95,13 +94,13 @@ impl<T> Map<T> {
     /// count as absent here, are logged, and still replicate.
     #[must_use]
     pub fn unreadable(&self) -> usize {
-        self.replica.unreadable()
+        self.entries.unreadable_count()
     }
 
     #[inline]
-    fn views(&self) -> &Views<T> {
+    fn rows(&self) -> &Rows<T> {
         self.replica.expire_local();
-        self.entries.views()
+        self.entries.rows()
     }
 }
 
@@ -136,7 +135,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
-    /// Like [`insert`](Self::insert), then waits up to `limit` until every alive node has stored the entry. Their maps show
+    /// Like [`insert`](Self::insert), then waits up to `limit` until every alive node has the entry in memory. Their maps show
     /// it a moment later. Returns which nodes have confirmed it and which have not; a timeout is not an error.
     ///
     /// To confirm an entry with a time to live, call [`Cluster::holders`](crate::Cluster::holders) after the write.
@@ -145,13 +144,45 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// The errors of [`insert`](Self::insert); [`Error::NotRunning`] also if the node stops during the wait, in which case
     /// the entry has been written.
     pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
-        self.replica.insert_confirmed(key, Value::encode_readable(value)?, limit).await
+        self.insert(key, value)?;
+        self.replica.confirm(key, limit).await
+    }
+
+    /// Gives an entry `ttl` to live from now, for a sliding expiry. Returns whether this node has the entry.
+    ///
+    /// It writes nothing while over half of `ttl` is left, so every request may call it. An entry thus ends between half and
+    /// all of `ttl` after the last call. An entry without a time to live stays permanent.
+    ///
+    /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A removal is remembered until
+    /// ten minutes after the entry would have expired. A node that is cut off for longer, and goes on prolonging the entry,
+    /// brings it back.
+    ///
+    /// # Errors
+    /// The errors of [`remove`](Self::remove).
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// use phalanx::state::WriteOptions;
+    /// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
+    /// let sessions = cluster.map("sessions")?;
+    /// let idle = Duration::from_secs(1_800);
+    /// sessions.insert_with("5f2c", &7, WriteOptions::new().with_ttl(idle))?;
+    /// assert!(sessions.touch("5f2c", idle)?);
+    /// sessions.remove("5f2c")?;
+    /// assert!(!sessions.touch("5f2c", idle)?);
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn touch(&self, key: &str, ttl: Duration) -> Result<bool, Error> {
+        self.replica.touch(key, ttl)?;
+        Ok(self.contains_key(key))
     }
 
     /// Removes a key on all nodes. The removal also wins over an earlier write that has not arrived here yet.
     ///
-    /// For that, each call writes a tombstone, even if the key is absent. Every node keeps it for `tombstone-ttl-ms`, a day
-    /// by default, at the cost of a record without a value. So do not call this for every key that a visitor names.
+    /// For that, each call writes a tombstone, which costs every node a record without a value. That of an entry with a time
+    /// to live goes ten minutes after the entry would have expired. That of a permanent or absent key lasts for
+    /// `tombstone-ttl-ms`, a day by default. So do not call this for every key that a visitor names.
     ///
     /// # Errors
     /// The errors of [`insert`](Self::insert) that are not about the value.
@@ -159,24 +190,20 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.remove(key)
     }
 
+    /// Like [`remove`](Self::remove), then waits up to `limit` until every alive node has the removal in memory. Returns which
+    /// nodes have confirmed it; the others may still have the entry. A timeout is not an error.
+    ///
+    /// # Errors
+    /// The errors of [`remove`](Self::remove); [`Error::NotRunning`] also if the node stops during the wait, in which case
+    /// the removal has been written.
+    pub async fn remove_confirmed(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
+        self.remove(key)?;
+        self.replica.confirm(key, limit).await
+    }
+
     pub(crate) fn open(maps: &OpenMaps, driver: &Arc<Driver>, of: StateType) -> Result<Self, Error> {
         let (replica, entries) = maps.open(driver, of, MapEntries::default)?;
         Ok(Self { replica, entries })
-    }
-}
-
-impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T> {
-    fn decode(&self, value: &Value) -> Result<AnyEntry, Error> {
-        Ok(Arc::new(value.decode_readable::<T>()?))
-    }
-
-    fn show(&self, name: &RecordName, entry: Option<AnyEntry>) -> Option<AnyEntry> {
-        let entry = entry.map(|entry| entry.downcast().expect("`decode` has made it"));
-        Some(self.set(&name.key, entry.as_ref())?)
-    }
-
-    fn close(&self) {
-        self.end_streams();
     }
 }
 

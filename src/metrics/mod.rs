@@ -42,12 +42,12 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use metrics::{Histogram, SharedString, Unit, histogram};
 
 pub(crate) use self::report::Reporter;
-use crate::{NodeId, StateType, proto::Sample};
+use crate::{NodeId, StateType, proto::Sample, proto::store::TypeSize};
 
 /// Buckets for the histograms in seconds, from a loopback round trip to the transfer of a large store.
 ///
@@ -85,7 +85,9 @@ const HISTOGRAMS: [(&str, Unit, &str); 8] = [
 /// Gauge values that `Stats` does not have.
 #[derive(Default)]
 pub(crate) struct Levels {
-    pub(crate) records: BTreeMap<StateType, usize>,
+    pub(crate) sizes: Vec<(StateType, TypeSize)>,
+    /// The entries that each map cannot decode.
+    pub(crate) unreadable: Vec<(StateType, usize)>,
     pub(crate) unspread_bytes: usize,
     pub(crate) queues: Vec<Queue>,
     pub(crate) connections: usize,

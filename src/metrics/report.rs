@@ -188,15 +188,34 @@ impl Reporter {
             describe_gauge(name, unit, about);
             self.measure(name, &[], value);
         }
-        describe_gauge("phalanx_records", Unit::Count, "Stored records, without tombstones.");
-        let mut records = SmallMap::<_, usize>::new();
-        for (state_type, count) in &levels.records {
-            *records.entry(self.types.bounded(state_type.as_str())).or_default() += count;
-        }
-        for (state_type, count) in records {
-            self.measure("phalanx_records", &[("type", state_type)], count);
-        }
+        self.measure_store(levels);
         self.measure_queues(stats, levels);
+    }
+
+    fn measure_store(&mut self, levels: &Levels) {
+        describe_gauge("phalanx_records", Unit::Count, "Stored records, without tombstones.");
+        describe_gauge("phalanx_tombstones", Unit::Count, "Stored tombstones.");
+        describe_gauge("phalanx_stored_bytes", Unit::Bytes, "Keys and values of the records and tombstones.");
+        describe_gauge(
+            "phalanx_unreadable_entries",
+            Unit::Count,
+            "Records that a map of this node cannot decode.",
+        );
+        let mut sums = SmallMap::<_, usize>::new();
+        for (of, size) in levels.sizes.iter().filter(|(_, size)| size.bytes > 0) {
+            let of = self.types.bounded(of.as_str());
+            *sums.entry(("phalanx_records", of)).or_default() += size.records;
+            *sums.entry(("phalanx_tombstones", of)).or_default() += size.tombstones;
+            *sums.entry(("phalanx_stored_bytes", of)).or_default() += size.bytes;
+            sums.entry(("phalanx_unreadable_entries", of)).or_default();
+        }
+        for (of, count) in &levels.unreadable {
+            *sums.entry(("phalanx_unreadable_entries", self.types.bounded(of.as_str()))).or_default() +=
+                count;
+        }
+        for ((name, of), sum) in sums {
+            self.measure(name, &[("type", of)], sum);
+        }
     }
 
     fn measure_queues(&mut self, stats: &Stats, levels: &Levels) {

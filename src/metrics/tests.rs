@@ -77,7 +77,11 @@ fn numbered() -> (Stats, Levels) {
     };
     let held = usize::try_from(stats.gossip.counters.records_held).unwrap();
     let levels = Levels {
-        records: BTreeMap::from([(StateType::HEALTH, held)]),
+        sizes: vec![(
+            StateType::HEALTH,
+            TypeSize { records: held, tombstones: next() as usize, bytes: next() as usize },
+        )],
+        unreadable: vec![(StateType::HEALTH, next() as usize)],
         unspread_bytes: next() as usize,
         queues: vec![Queue { name: "pings", length: next() as usize, longest: next() as usize }],
         connections: next() as usize,
@@ -129,7 +133,11 @@ fn every_number_of_stats_is_reported() {
     let missing: Vec<_> = expected.iter().filter(|(_, number)| !reported.contains(*number)).collect();
     assert!(missing.is_empty(), "{missing:?}");
     let queue = &levels.queues[0];
-    for level in [levels.unspread_bytes, queue.length, queue.longest, levels.connections] {
+    let (_, size) = levels.sizes[0];
+    let of_store = [size.tombstones, size.bytes, levels.unreadable[0].1];
+    for level in
+        [levels.unspread_bytes, queue.length, queue.longest, levels.connections].into_iter().chain(of_store)
+    {
         assert!(reported.contains(&(level as u64)));
     }
 }

@@ -252,7 +252,8 @@ impl Protocol {
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        self.cx.io.outputs.pop_front()
+        // The journal comes first, so that maps have the records of a sync before its end.
+        self.store.poll_journal().map(Output::Mapped).or_else(|| self.cx.io.outputs.pop_front())
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {

@@ -4,7 +4,10 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use crate::proto::{crypto::List, store::Delivery};
+use crate::proto::{
+    crypto::List,
+    store::{Delivery, MapBatch},
+};
 use crate::wire::{CloseCode, StreamId};
 use crate::{
     ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, StateType, SyncableState,
@@ -60,8 +63,9 @@ pub(crate) enum Output {
     Apply(Delivery),
     /// Notify watchers and subscribers that the visible state changed.
     Change(StateChange),
-    /// Notify maps and tables of a change and its epoch, visible or not: for types that a writer's death hides, and for
-    /// `Effect::Moved`.
+    /// Pass changes to the maps of their type.
+    Mapped(MapBatch),
+    /// Notify tables of a change and its epoch, visible or not, for types that a writer's death hides.
     Stored(StateChange, u64),
     /// Notify the providers that a node is dead.
     NodeFailed(NodeId),

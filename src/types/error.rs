@@ -134,7 +134,9 @@ pub enum Error {
     #[error("start was called outside a tokio runtime with I/O and time enabled; call it from one")]
     NoRuntime,
     /// The operation needs a running cluster.
-    #[error("the cluster is not running; call start first")]
+    #[error(
+        "the cluster is not running: `enabled` is false, or the node was not started, has stopped or was taken over"
+    )]
     NotRunning,
     /// The cluster was stopped while it was starting.
     #[error("the cluster was stopped while it was starting")]

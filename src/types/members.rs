@@ -13,6 +13,25 @@ const OWNER_KEY: &[u8; 16] = b"phalanx owner v1";
 /// The members in the order of their ids. Consecutive lists share the members that have not changed.
 pub(crate) type LiveMembers = Arc<[Arc<LiveMember>]>;
 
+/// The content of a [`Membership`].
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct MemberSnapshot {
+    pub(crate) members: LiveMembers,
+    pub(crate) jobs: JobShare,
+}
+
+/// The jobs that a node takes for its own.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) enum JobShare {
+    /// The node does not run, or may not know all members yet.
+    #[default]
+    Nothing,
+    /// The node is synced, and has this id.
+    OwnedBy(NodeId),
+    /// The node has `enabled = false`.
+    All,
+}
+
 /// A member that is alive or suspect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -51,13 +70,14 @@ pub struct LiveMember {
 #[derive(Clone)]
 pub struct Membership {
     members: LiveMembers,
-    latest: watch::Receiver<LiveMembers>,
+    jobs: JobShare,
+    latest: watch::Receiver<MemberSnapshot>,
 }
 
 impl Membership {
-    pub(crate) fn new(mut latest: watch::Receiver<LiveMembers>) -> Self {
-        let members = Arc::clone(&latest.borrow_and_update());
-        Self { members, latest }
+    pub(crate) fn new(mut latest: watch::Receiver<MemberSnapshot>) -> Self {
+        let MemberSnapshot { members, jobs } = latest.borrow_and_update().clone();
+        Self { members, jobs, latest }
     }
 
     /// The members, in the order of their ids.
@@ -109,12 +129,36 @@ impl Membership {
         eligible.max_by_key(|member| mix(member.hash.wrapping_add(key))).map(|member| &member.node_id)
     }
 
-    /// Waits until the members have changed since this snapshot, and returns the latest one. Returns `None` once the last
-    /// handle of the cluster is dropped. Can be awaited on any executor.
+    /// Whether this node is to do a job: it is the job's [`owner`](Self::owner), and it is [synced](crate::Cluster::is_synced).
+    ///
+    /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped or was handed over. With
+    /// `enabled = false`, every job is this node's. Like `owner`, this is no lock.
+    #[must_use]
+    pub fn is_mine(&self, job: impl AsRef<[u8]>) -> bool {
+        self.is_mine_where(job, |_| true)
+    }
+
+    /// Like [`is_mine`](Self::is_mine), by [`owner_where`](Self::owner_where).
+    #[must_use]
+    pub fn is_mine_where(&self, job: impl AsRef<[u8]>, is_eligible: impl FnMut(&LiveMember) -> bool) -> bool {
+        match &self.jobs {
+            JobShare::Nothing => false,
+            JobShare::OwnedBy(me) => self.owner_where(job, is_eligible) == Some(me),
+            JobShare::All => true,
+        }
+    }
+
+    /// Waits until the members or this node's jobs have changed since this snapshot, and returns the latest one. Returns `None`
+    /// once the last handle of the cluster is dropped. Can be awaited on any executor.
     pub async fn changed(&self) -> Option<Self> {
         let mut latest = self.latest.clone();
         latest.changed().await.ok()?;
         Some(Self::new(latest))
+    }
+
+    /// The latest snapshot, unless this is it.
+    pub(crate) fn newer(&self) -> Option<Self> {
+        self.latest.has_changed().unwrap_or(true).then(|| Self::new(self.latest.clone()))
     }
 
     pub(crate) fn alive(&self) -> impl Iterator<Item = &LiveMember> {
@@ -165,7 +209,9 @@ mod tests {
                 tags: BTreeMap::new(),
             })
         });
-        Membership::new(watch::channel(members.collect()).1)
+        Membership::new(
+            watch::channel(MemberSnapshot { members: members.collect(), jobs: JobShare::Nothing }).1,
+        )
     }
 
     fn owners(members: &Membership, keys: usize) -> Vec<String> {

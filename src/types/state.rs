@@ -328,7 +328,7 @@ impl Value {
                 rmp_serde::to_vec(self).map_err(|source| Error::Encode { source: source.into() })?;
             rmp_serde::from_slice(&wrapped)
         } else {
-            rmp_serde::from_slice(&self.0).or_else(|compact| self.readable().map_err(|_| compact))
+            rmp_serde::from_slice(&self.0).or_else(|compact| Self::readable(&self.0).map_err(|_| compact))
         };
         decoded.map_err(|source| Error::Decode { source: source.into() })
     }
@@ -340,17 +340,17 @@ impl Value {
     }
 
     /// Like `decode`, but tries the human-readable forms first.
-    pub(crate) fn decode_readable<T: DeserializeOwned>(&self) -> Result<T, Error> {
+    pub(crate) fn decode_readable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
         if is_value::<T>() {
-            return self.decode();
+            return Self(Bytes::copy_from_slice(bytes)).decode();
         }
         let decoded =
-            self.readable().or_else(|readable| rmp_serde::from_slice(&self.0).map_err(|_| readable));
+            Self::readable(bytes).or_else(|readable| rmp_serde::from_slice(bytes).map_err(|_| readable));
         decoded.map_err(|source| Error::Decode { source: source.into() })
     }
 
-    fn readable<T: DeserializeOwned>(&self) -> Result<T, rmp_serde::decode::Error> {
-        T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(self.as_bytes()).with_human_readable())
+    fn readable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {
+        T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable())
     }
 
     /// The MessagePack bytes.
@@ -362,10 +362,7 @@ impl Value {
 
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.len() {
-            len @ 0..=64 => write!(f, "Value({len} bytes: {})", self.0.escape_ascii()),
-            len => write!(f, "Value({len} bytes)"),
-        }
+        write!(f, "Value({} bytes)", self.0.len()) // a value can be a secret
     }
 }
 

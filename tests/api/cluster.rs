@@ -112,7 +112,10 @@ async fn a_cluster_that_does_not_run_answers_all_the_same() {
         cluster.broadcast_confirmed("routes", "x", &1, SOON).await.unwrap_err(),
         cluster.forget(&id("b")).unwrap_err(),
     ] {
-        assert_eq!(error.to_string(), "the cluster is not running; call start first");
+        assert_eq!(
+            error.to_string(),
+            "the cluster is not running: `enabled` is false, or the node was not started, has stopped or was taken over"
+        );
     }
 }
 

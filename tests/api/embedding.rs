@@ -222,9 +222,7 @@ mod slow {
         for _ in 0..2 {
             let program = site.serve().await;
             assert!(program.pick("web-1").is_some() && program.pick("web-2").is_none());
-            assert!(
-                !program.fleet.is_current() && program.cluster.wait_synced(Duration::ZERO).await.is_err()
-            );
+            assert!(!program.fleet.is_current() && !program.cluster.is_synced());
             assert_eq!(
                 program.fleet.drains().status("web-2").state,
                 DrainState::Draining,

@@ -31,7 +31,10 @@ fn assert_nobody_waits_at(cluster: &Cluster, drains: &Drains) {
             at_once(drains.wait_drained("b7", limit)).unwrap_err(),
         ];
         for error in errors {
-            assert_eq!(error.to_string(), "the cluster is not running; call start first");
+            assert_eq!(
+                error.to_string(),
+                "the cluster is not running: `enabled` is false, or the node was not started, has stopped or was taken over"
+            );
         }
     }
     for ttl in [None, Some(Duration::ZERO), Some(Duration::MAX)] {

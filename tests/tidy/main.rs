@@ -42,9 +42,9 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("cluster::doctor", &["config", "identity", "net::reachability", "driver::identity"]), // what a start would find, without starting
     ("lb", &["cluster", "driver", "map", "wire::decoder", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
     ("control", &["cluster", "driver", "lb", "config"]), // asks a cluster and its tables, and orders
-    ("testing", &["cluster", "config", "identity", "net"]),
+    ("testing", &["cluster", "config", "driver::test_versions", "identity", "net"]),
     ("dev", &[]),
-    ("dev::sim", &["proto", "wire", "lb", "map::views"]), // its tests drive tables
+    ("dev::sim", &["proto", "wire", "lb"]), // its tests drive tables
     ("dev::fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
     ("dev::bench", &["proto", "net", "wire", "identity"]),
 ];

@@ -69,7 +69,7 @@ pub(in crate::control) async fn answer(
     let mut answered = match request {
         Request::Members {} => Ok(json!(members(service))),
         Request::Info {} => {
-            let info = info(service).await;
+            let info = info(service);
             Ok(json!(InfoAnswer { info }))
         }
         Request::Latency {} => Ok(json!(latencies(service))),
@@ -176,7 +176,7 @@ fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
     member
 }
 
-async fn info(service: &Service) -> NodeDescription {
+fn info(service: &Service) -> NodeDescription {
     let cluster = service.cluster();
     let shared = &service.shared;
     let me = cluster.local_node();
@@ -189,7 +189,7 @@ async fn info(service: &Service) -> NodeDescription {
         zone: me.zone,
         tags: me.tags,
         view: plain(&cluster.view()),
-        synced: cluster.wait_synced(Duration::ZERO).await.is_ok(),
+        synced: cluster.is_synced(),
         alive: stats.membership.alive_count,
         records: stats.gossip.counters.records_held,
         started: moment(me.join_time),

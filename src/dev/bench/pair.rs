@@ -26,8 +26,8 @@ impl Default for Pair {
     fn default() -> Self {
         let mut writer = core_with("writer", |_| ());
         let mut reader = core_with("reader", |_| ());
-        writer.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: false }));
-        reader.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: true }));
+        writer.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: false, map: false }));
+        reader.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: true, map: false }));
         Self { writer, reader, of: StateType::from("records"), ms: 0, written: 0 }
     }
 }

@@ -207,6 +207,7 @@ impl CheckedCore {
             Output::LeaveSpread => assert!(!std::mem::replace(&mut self.left, true), "left twice"),
             Output::Close { .. }
             | Output::Change(_)
+            | Output::Mapped(_)
             | Output::Stored(..)
             | Output::NodeFailed(_)
             | Output::AskProviders

@@ -331,6 +331,7 @@ impl World {
                     record.stored.push((change, epoch));
                 }
             }
+            Output::Mapped(_) => unreachable!("no simulated node has a map"),
             Output::NodeFailed(node) => record.failed.push(node),
             Output::AskProviders => record.asked_providers += 1,
             Output::Confirmed { ticket, holders } => {

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use crate::{NodeId, StateChange, SyncableState};
 
-/// An input to a map or a table. Inputs arrive in the order in which they happened.
+/// An input to a table. Inputs arrive in the order in which they happened.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all are records")]
 pub(crate) enum TableInput {
@@ -31,7 +31,7 @@ pub(crate) enum TableInput {
 pub(in crate::driver) enum ChangeReader {
     /// Changes of one key are merged, and a record that comes and goes is left out.
     Program,
-    /// Changes of one key are merged. No removal is left out, since a map or a table also learns of records in other ways.
+    /// Changes of one key are merged. No removal is left out, since a table also learns of records in other ways.
     Feed,
     /// Further changes are dropped. A stalled client of the control socket must not cost a copy of the type.
     Client,

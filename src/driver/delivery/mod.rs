@@ -5,6 +5,7 @@ pub(super) mod bounded_queue;
 pub(super) mod change_queue;
 pub(super) mod direct;
 pub(super) mod events;
+pub(super) mod map_queue;
 pub(super) mod operator_writes;
 mod provider_queue;
 pub(super) mod providers;

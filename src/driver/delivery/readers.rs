@@ -87,7 +87,7 @@ impl Driver {
             let records = providers.has(of);
             let has_readers = arrivals.has_readers() || subscribers.has_readers() || watchers.watch(of);
             let changes = has_readers || (records && operator_writes::is_operator());
-            Heard { changes, records }
+            Heard { changes, records, map: watchers.maps.follow(of) }
         })
     }
 

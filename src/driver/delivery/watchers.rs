@@ -1,4 +1,4 @@
-//! Delivers a type's records and then its changes, to the program's streams and to the feeds of maps and tables.
+//! Delivers a type's records and then its changes, to the program's streams and to the feeds of tables.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -14,9 +14,10 @@ use std::{
 use futures_core::Stream;
 
 use super::change_queue::{ChangeQueue, ChangeReader, TableInput};
+use super::map_queue::MapQueues;
 use crate::{
     StateChange, StateType, SyncableState,
-    driver::Driver,
+    driver::{Driver, StreamTurn},
     proto::{Protocol, store::PAGE},
     util::sync::{lock, read, write},
 };
@@ -31,6 +32,7 @@ struct Watcher {
 #[derive(Default)]
 pub(crate) struct Watchers {
     queues: RwLock<BTreeMap<(StateType, u64), Watcher>>,
+    pub(super) maps: MapQueues,
     last_id: AtomicU64,
     closed: AtomicBool,
     /// Readers may have records of an earlier run that have not been compared with the store.
@@ -72,7 +74,9 @@ impl Watchers {
         }
     }
 
+    /// Notifies all tables and maps.
     pub(crate) fn notify_tables(&self, news: &TableInput) {
+        self.maps.notify(news);
         self.notify_tables_of(news, |_| true);
     }
 
@@ -132,6 +136,7 @@ pub struct StateStream {
     next_page: Option<u32>,
     /// Items to yield before those in the queue.
     ready: VecDeque<TableInput>,
+    turn: StreamTurn,
 }
 
 impl StateStream {
@@ -151,6 +156,7 @@ impl StateStream {
             by_table: reader == ChangeReader::Feed,
             next_page: Some(0),
             ready: VecDeque::new(),
+            turn: StreamTurn::default(),
         };
         stream.read_page(); // now, however late the first poll comes
         stream
@@ -228,6 +234,9 @@ impl Stream for StateStream {
     type Item = StateChange;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<StateChange>> {
+        if self.is_catching_up() {
+            ready!(self.turn.poll_proceed(cx)); // a type may have millions of records
+        }
         loop {
             match ready!(self.poll_news(cx)) {
                 Some(TableInput::Record(change, _)) => return Poll::Ready(Some(change)),

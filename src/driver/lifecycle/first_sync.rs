@@ -1,6 +1,9 @@
 //! Ends the waits for a run's first sync, once its maps, tables and providers have applied the state.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
@@ -34,6 +37,7 @@ impl Running {
             }
             await_readers(fed, &providers).await;
             let _ = timeout(PARTICIPANT_MAX, ready).await;
+            take_jobs(&run);
             synced.send_replace(Some(peers));
         });
     }
@@ -44,10 +48,20 @@ impl Running {
         let fed = mark_feeds(driver);
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
+        let run = self.this.clone();
         self.spawn(async move {
             await_readers(fed, &providers).await;
+            take_jobs(&run);
             synced.send_modify(|peers| *peers = peers.or(Some(0)));
         });
+    }
+}
+
+fn take_jobs(run: &Weak<Running>) {
+    if let Some(run) = run.upgrade()
+        && let Some(driver) = run.driver()
+    {
+        driver.lifecycle.note_synced(&run);
     }
 }
 

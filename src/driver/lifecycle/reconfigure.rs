@@ -109,6 +109,7 @@ impl Driver {
         }
         let setup = Arc::new(setup);
         *write(&self.setup) = Arc::clone(&setup);
+        self.lifecycle.note_enabled(setup.config.enabled);
         self.batch_len.store(setup.config.max_batch_size, SeqCst);
         if let Some(run) = self.run() {
             run.reconfigure(&self.protocol_config(run.cluster.clone(), run.advertised(), run.epoch));

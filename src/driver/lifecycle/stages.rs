@@ -7,7 +7,12 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
-use crate::{Membership, Status, driver::running::Running, types::members::LiveMembers, util::sync::lock};
+use crate::{
+    Membership, NodeId, Status,
+    driver::running::Running,
+    types::members::{JobShare, LiveMembers, MemberSnapshot},
+    util::sync::lock,
+};
 
 #[derive(Default)]
 pub(in crate::driver) struct Lifecycle {
@@ -17,7 +22,7 @@ pub(in crate::driver) struct Lifecycle {
     /// True from a completed hand-over until the next start.
     is_handed_over: watch::Sender<bool>,
     /// The members of the run that answers reads, or none.
-    members: watch::Sender<LiveMembers>,
+    members: watch::Sender<MemberSnapshot>,
 }
 
 #[derive(Default)]
@@ -29,11 +34,22 @@ struct Stage {
     ending: bool,
     hand_over: HandOver,
     members: LiveMembers,
+    is_disabled: bool,
+    /// The id of the node, once this run is synced.
+    synced_as: Option<NodeId>,
 }
 
 impl Stage {
     fn is(&self, run_id: u64, status: Status) -> bool {
         self.run_id == run_id && self.status == status && !self.ending
+    }
+
+    fn jobs(&self) -> JobShare {
+        match &self.synced_as {
+            _ if self.is_disabled => JobShare::All,
+            Some(me) if self.is(self.run_id, Status::Running) => JobShare::OwnedBy(me.clone()),
+            _ => JobShare::Nothing,
+        }
     }
 
     fn readable(&self) -> Option<&Arc<Running>> {
@@ -162,11 +178,30 @@ impl Lifecycle {
         }
     }
 
+    pub(in crate::driver) fn note_enabled(&self, is_enabled: bool) {
+        let mut stage = lock(&self.stage);
+        stage.is_disabled = !is_enabled;
+        self.publish_members(&stage);
+    }
+
+    pub(super) fn note_synced(&self, run: &Running) {
+        let mut stage = lock(&self.stage);
+        if stage.run_id == run.run_id {
+            stage.synced_as = Some(run.node_id.clone());
+            self.publish_members(&stage);
+        }
+    }
+
+    pub(in crate::driver) fn is_synced(&self) -> bool {
+        matches!(self.members.borrow().jobs, JobShare::OwnedBy(_))
+    }
+
     fn publish_members(&self, stage: &Stage) {
         let members = stage.readable().map(|_| Arc::clone(&stage.members)).unwrap_or_default();
-        let has_changed = *self.members.borrow() != members;
+        let snapshot = MemberSnapshot { members, jobs: stage.jobs() };
+        let has_changed = *self.members.borrow() != snapshot;
         if has_changed {
-            self.members.send_replace(members);
+            self.members.send_replace(snapshot);
         }
     }
 

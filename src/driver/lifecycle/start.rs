@@ -33,6 +33,7 @@ impl Driver {
         self.begin_threads()?; // tables work without a running node
         let runtime = tokio::runtime::Handle::try_current().ok();
         if !enabled {
+            tracing::info!(target: "phalanx::node", "the node runs alone; set `enabled = true` to join a cluster");
             self.announce(Transition::Start(runtime.as_ref()));
             return Ok(None);
         }

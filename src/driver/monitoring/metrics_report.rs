@@ -78,12 +78,13 @@ impl Driver {
         // Lock first, so that the later of two reports cannot carry older numbers.
         let mut reported = lock(&self.reported);
         let levels = self.read(|protocol| Levels {
-            records: protocol.state_types(),
+            sizes: protocol.as_store().sizes(),
             unspread_bytes: protocol.unspread_bytes(),
             is_isolated: matches!(protocol.view(), ClusterView::Isolated(_)),
             ..Levels::default()
         });
         let mut levels = levels.unwrap_or_default();
+        levels.unreadable = self.map_queues().unreadable();
         levels.connections = self.run().and_then(|run| run.transport()).map_or(0, |net| net.connections());
         let Reported { report, peaks, .. } = &mut *reported;
         peaks.begin(clock::monotonic());

@@ -90,6 +90,7 @@ impl Running {
             clock::entropy(),
             clock.now(),
         );
+        driver.map_queues().note_new_store();
         protocol.set_listeners(driver.audience());
         protocol.set_clock(driver.versions.share());
         protocol.take_lists(reload::lists_of(identity), clock.now());
@@ -105,6 +106,7 @@ impl Running {
             tickets: HashMap::new(),
             last_ticket: 0,
             is_sealed: false,
+            is_receiving: false,
             #[cfg(feature = "metrics")]
             longest: [0; crate::proto::QUEUES],
         };

@@ -23,7 +23,8 @@ impl Running {
         let mut lines = DeferredLogs::default();
         if let Some(driver) = self.driver.upgrade() {
             let presence = core.protocol.presence_revision();
-            if core.presence != presence {
+            let has_member_news = core.presence != presence;
+            if has_member_news {
                 core.presence = presence;
                 // Before the outputs, so that the snapshot has an event's change, and tables see a node revive before
                 // they see its records.
@@ -32,6 +33,10 @@ impl Running {
             }
             while let Some(output) = core.protocol.poll_output() {
                 self.perform(core, &driver, output, &mut lines);
+            }
+            if has_member_news {
+                // After the outputs, so that this node's entries have moved to a new epoch before the old one is hidden.
+                driver.map_queues().note_members();
             }
             // Never the last reference, whose drop would lock again: the caller holds a handle or the run.
             drop(driver);
@@ -120,8 +125,15 @@ impl Running {
                     lines.push_first(move || worker.wake());
                 }
             }
+            Output::Mapped(batch) => {
+                self.turn.note_changes(batch.records.len());
+                let is_receiving = core.is_receiving;
+                for map in driver.map_queues().publish(&core.protocol, batch) {
+                    lines.push_first(move || if is_receiving { map.catch_up() } else { map.wake() });
+                }
+            }
             Output::Change(change) => {
-                self.turn.note_change();
+                self.turn.note_changes(1);
                 driver.publish_change(&change);
                 if let Some(record) = operator_writes::written(&core.protocol, &change)
                     && let Some(worker) = driver.providers.apply(record.into())

@@ -13,7 +13,7 @@ use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, TableLogic};
 use super::{Change, ChangeStream, record_check, validate};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{
     Cluster, Error, NodeId, StateChange, StateType, Subscription, Value,
     util::{cold::CollectMap as _, sync::DeferredLogs},

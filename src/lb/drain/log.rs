@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{DrainAnswer, DrainState, DrainView, NodeProgress, open_counts::Locals};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{NodeId, util::debug_log};
 
 const OPEN: &str = "requests or connections are open";

@@ -32,7 +32,7 @@ pub(super) use self::{
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE, record_check, validate};
 use crate::driver::Driver;
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::types::drain_key;
 pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};

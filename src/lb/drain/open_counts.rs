@@ -8,7 +8,7 @@ use std::sync::{Arc, RwLock};
 use super::Order;
 use super::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
 use super::program::ProgramLoad;
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::util::cold::CollectMap as _;
 use crate::util::sync::{read, write};
 

@@ -17,7 +17,7 @@ use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
 use crate::lb::table::{Changes, TableLogic};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::types::drain_key::{key_of, parts_of};
 use crate::{NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _};
 

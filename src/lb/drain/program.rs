@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
+use crate::lb::views::Views;
 use crate::lb::{error_streak::Streak, failure_rate::Failures};
-use crate::map::views::Views;
 use crate::util::cold::CollectMap as _;
 use crate::util::sync::lock;
 

@@ -22,7 +22,7 @@ use crate::lb::{
     Backend, Backends, Change, CircuitBreakers, CircuitState, CircuitView, DrainState, DrainView, Drains,
     HealthStatus, HealthTable, HealthView, Hold,
 };
-use crate::map::{feed::ROOM, views::Views};
+use crate::lb::{table::feed::ROOM, views::Views};
 use crate::util::clock;
 use crate::util::sync::{lock, read, write};
 

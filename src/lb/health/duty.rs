@@ -10,7 +10,7 @@ use crate::lb::live_nodes::{ABSENCE, Live, Moment, Sight, chosen, rank};
 use crate::lb::observations::Observations;
 use crate::lb::registers::{Register, TableWrite};
 use crate::lb::table::{Changes, TableLogic};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{NodeId, StateChange, StateType};
 
 /// How long a node waits for reports on a target from nodes of higher rank, before it concludes that they do not have

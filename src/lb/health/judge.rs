@@ -9,7 +9,7 @@ use crate::StateType;
 use crate::lb::live_nodes::{Live, LiveNode};
 use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::util::cold::ColdSort as _;
 use crate::util::sync::{DeferredLogs, guarded};
 

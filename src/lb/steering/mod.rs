@@ -39,7 +39,7 @@ pub use self::{
 use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
 use super::{HealthStatus, IpNetwork, registers::TableWrite};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{StateChange, StateType, types::built_in::BuiltIn, util::cold::ColdSort as _};
 
 /// The backends in a balancer's own configuration, by pool and name.

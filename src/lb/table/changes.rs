@@ -11,7 +11,7 @@ use futures_core::Stream;
 
 use crate::{
     driver::{Listening, Publishable},
-    map::views::Views,
+    lb::views::Views,
     util::sync::DeferredLogs,
 };
 

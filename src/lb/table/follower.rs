@@ -10,7 +10,8 @@ use crate::{
     StateChange,
     driver::Driver,
     lb::live_nodes::{Live, Moment, has_tables},
-    map::feed::{FeedLink, Follower, ResetCause},
+    lb::table::feed::{Follower, ResetCause},
+    map::link::FeedLink,
     util::sync::{lock, read},
 };
 

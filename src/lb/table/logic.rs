@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 use super::changes::Changes;
 use crate::{
     StateChange, StateType,
+    lb::views::Views,
     lb::{
         live_nodes::{ABSENCE, Live, Moment},
         registers::TableWrite,
     },
-    map::views::Views,
 };
 
 /// The rules of a table: a state machine without clock, thread or cluster.

@@ -3,15 +3,20 @@
 //! A per-node entry is a lease, which its writer renews. So every node drops what a departed node has left, also one of an
 //! earlier release or without the map.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use super::{Books, LOCAL, Replica, Update, check_kind};
-use crate::driver::Driver;
-use crate::map::{entries::AnyEntry, feed::Moment};
+use smol_str::SmolStr;
+
+use super::{Replica, check_kind};
+use crate::driver::{Driver, SendLane, is_worth_prolonging};
+use crate::map::entries::{AnyEntry, RowChange, discard};
+use crate::map::rows::{MapRow, RowSource};
+use crate::map::{deadlines::Deadlines, link::Moment, node_entries::LOCAL_EPOCH};
 use crate::util::sync::lock;
 use crate::wire::limits;
-use crate::{Error, Options, Spread, Value};
+use crate::{Error, Options, Spread, SyncableState, Value};
 
 /// The shortest lease. A renewal may then be 40 s late.
 const LEASE_MIN: Duration = Duration::from_secs(60);
@@ -24,121 +29,166 @@ const RENEWED_AT_ONCE: usize = 128;
 const RETRY: Duration = Duration::from_secs(1);
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// A per-node entry of this node that has no time to live of the program's.
-pub(super) struct OwnLease {
+#[derive(Default)]
+pub(super) struct OwnWrites {
+    /// The removals that have overtaken the queue, each with its number.
+    empty_rows: VecDeque<(u64, SmolStr)>,
+    /// The ends of local entries, each with the number of its row. The store ends all others.
+    expiries: Deadlines<u64>,
+    /// The per-node entries that have no time to live of the program's.
+    renewals: Deadlines<OwnWrite>,
+}
+
+struct OwnWrite {
     value: Value,
+    epoch: u64,
     version: u64,
 }
 
 impl Replica {
     pub(in crate::map) fn insert(&self, key: &str, value: Value, options: Options) -> Result<(), Error> {
         limits::check_key(key)?;
-        let entry = self.entries.decode(&value)?;
+        let entry = self.entries.decode(value.as_bytes())?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
-        let name = self.name_of(key, &self.me);
-        let mut update =
-            Update { name, fingerprint: Some(LOCAL), value: Some(value.clone()), entry: Some(entry) };
-        let mut books = lock(&self.books);
-        if driver.is_enabled() {
-            update.fingerprint = Some(self.store(&driver, &mut books, (&update.name.key, value), options)?);
+        let mut own = lock(&self.own);
+        let mut lease = None;
+        let (write, number) = if driver.is_enabled() {
+            lease = (self.of.is_per_node() && options.ttl.is_none()).then(|| lease_of(&driver));
+            self.store(&driver, key, value, Options { ttl: options.ttl.or(lease), ..options })?
         } else {
-            self.set_expiry(&mut books, &update.name.key, options.ttl);
+            (
+                OwnWrite { value, epoch: LOCAL_EPOCH, version: 0 },
+                self.write_locally(&mut own, key, options.ttl),
+            )
+        };
+        let row = MapRow {
+            number,
+            hash: Some(self.hash_of(write.version, write.value.as_bytes())),
+            value: Some(entry),
+        };
+        let replaced = self.entries.apply(RowChange {
+            key,
+            node: &self.me,
+            epoch: write.epoch,
+            source: RowSource::Program,
+            row,
+        });
+        own.renewals.clear(key);
+        if let Some(lease) = lease {
+            let is_first = own.renewals.set(key, self.link.now() + lease / RENEWALS_PER_LEASE, write);
+            if is_first {
+                self.link.wake();
+            }
         }
-        let replaced = self.perform_own(&mut books, &update);
-        drop(books);
+        drop(own);
         drop(replaced);
         Ok(())
-    }
-
-    pub(in crate::map) async fn insert_confirmed(
-        &self,
-        key: &str,
-        value: Value,
-        limit: Duration,
-    ) -> Result<Spread, Error> {
-        self.insert(key, value, Options::default())?;
-        let driver = self.link.driver().ok_or(Error::NotRunning)?;
-        if !driver.is_enabled() {
-            return Ok(Spread { reached: [self.me.clone()].into(), ..Spread::default() });
-        }
-        driver.holders(&self.of, key, limit).await.map(Spread::from)
     }
 
     pub(in crate::map) fn remove(&self, key: &str) -> Result<(), Error> {
         limits::check_key(key)?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
-        let update = Update::absent(self.name_of(key, &self.me));
-        let mut books = lock(&self.books);
-        if driver.is_enabled() {
+        let mut own = lock(&self.own);
+        let number = if driver.is_enabled() {
             let erased = driver.command(|core, now| {
                 check_kind(core, &self.of)?;
-                core.erase(&self.of, key, now)
+                let (erased, number) = self.queue.without_echo(|| core.erase(&self.of, key, now));
+                erased.map(|()| number)
             });
-            erased.ok_or(Error::NotRunning)??;
-            books.renewals.clear(key);
+            erased.ok_or(Error::NotRunning)??
         } else {
-            self.set_expiry(&mut books, &update.name.key, None);
-        }
-        let replaced = self.perform_own(&mut books, &update);
-        drop(books);
+            self.write_locally(&mut own, key, None)
+        };
+        own.renewals.clear(key);
+        let replaced = self.clear_row(key, number, RowSource::Program);
+        own.empty_rows.push_back((number, key.into()));
+        self.drop_empty_rows(&mut own, 0);
+        drop(own);
         drop(replaced);
         Ok(())
     }
 
-    /// Writes a record to the store, and returns its fingerprint.
+    /// Prolongs an entry. The write reaches the map through the queue, since the store may have a later value than the map.
+    pub(in crate::map) fn touch(&self, key: &str, ttl: Duration) -> Result<(), Error> {
+        limits::check_key(key)?;
+        let driver = self.link.driver().ok_or(Error::NotRunning)?;
+        if !driver.is_enabled() {
+            self.touch_locally(key, ttl);
+            return Ok(());
+        }
+        let touched = driver.command(|core, now| {
+            let Some(write) = core.as_store().prolongation(&self.of, key, ttl, now) else { return Ok(()) };
+            core.as_store().check_backlog(SendLane::State)?;
+            core.write_at((&self.of, key), write, Options { ttl: Some(ttl), urgent: false }, now).map(drop)
+        });
+        touched.ok_or(Error::NotRunning)?
+    }
+
+    /// Waits until the other nodes have the last write to a key.
+    pub(in crate::map) async fn confirm(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
+        let driver = self.link.driver().ok_or(Error::NotRunning)?;
+        if !driver.is_enabled() {
+            return Ok(Spread { reached: [self.me.clone()].into(), ..Spread::default() });
+        }
+        let (holders, _) = driver.holders_of_last_write(&self.of, key, limit).await?;
+        Ok(holders.into())
+    }
+
+    /// Writes a record to the store, and returns it with the number of that change.
     fn store(
         &self,
         driver: &Driver,
-        books: &mut Books,
-        (key, value): (&Arc<str>, Value),
+        key: &str,
+        value: Value,
         options: Options,
-    ) -> Result<u64, Error> {
-        let lease = (self.of.is_per_node() && options.ttl.is_none()).then(|| lease_of(driver));
-        let options = Options { ttl: options.ttl.or(lease), ..options };
+    ) -> Result<(OwnWrite, u64), Error> {
         let written = driver.command(|core, now| {
             check_kind(core, &self.of)?;
-            core.broadcast(&self.of, key, value, options, now)
+            let (record, number) =
+                self.queue.without_echo(|| core.broadcast(&self.of, key, value, options, now));
+            let SyncableState { value, version, .. } = record?;
+            Ok((OwnWrite { value, epoch: core.as_store().epoch(), version }, number))
         });
-        let record = written.ok_or(Error::NotRunning)??;
-        let fingerprint = self.fingerprint(record.version, &record.value);
-        let Some(lease) = lease else {
-            books.renewals.clear(key);
-            return Ok(fingerprint);
-        };
-        let due = self.link.now() + lease / RENEWALS_PER_LEASE;
-        let is_first =
-            books.renewals.set(key, due, OwnLease { value: record.value, version: record.version });
-        if is_first {
-            self.link.wake();
-        }
-        Ok(fingerprint)
+        written.ok_or(Error::NotRunning)?
     }
 
-    #[must_use]
-    fn perform_own(&self, books: &mut Books, update: &Update) -> Option<AnyEntry> {
-        if let Some(overtaken) = &mut books.overtaken {
-            overtaken.insert(update.name.clone());
-        }
-        self.perform(books, update)
+    fn clear_row(&self, key: &str, number: u64, source: RowSource) -> Option<AnyEntry> {
+        self.entries.apply(RowChange { key, node: &self.me, epoch: 0, source, row: MapRow::empty(number) })
     }
 
-    /// Renews some of the leases that are due.
-    pub(super) fn renew_leases(&self, driver: &Driver) {
+    /// Drops the rows of removals that the queue has passed, given the number of the batch that was just applied.
+    pub(super) fn drop_empty_rows(&self, own: &mut OwnWrites, applied: u64) {
+        let passed = if self.queue.has_unapplied() { applied } else { u64::MAX };
+        let count = own.empty_rows.partition_point(|(number, _)| *number < passed);
+        for (number, key) in own.empty_rows.drain(..count) {
+            self.clear_row(&key, number, RowSource::Queue);
+        }
+    }
+
+    /// Expires local entries, and renews some leases. Returns the time at which more is due.
+    pub(super) fn tend_own_entries(&self, driver: &Driver) -> Option<Moment> {
+        self.expire_local();
+        let mut own = lock(&self.own);
+        self.renew_leases(driver, &mut own.renewals);
+        own.expiries.next().into_iter().chain(own.renewals.next()).min()
+    }
+
+    fn renew_leases(&self, driver: &Driver, renewals: &mut Deadlines<OwnWrite>) {
         let moment = self.link.now();
-        let mut books = lock(&self.books);
-        let due: Vec<_> =
-            std::iter::from_fn(|| books.renewals.pop_due(moment)).take(RENEWED_AT_ONCE).collect();
+        let due: Vec<_> = std::iter::from_fn(|| renewals.pop_due(moment)).take(RENEWED_AT_ONCE).collect();
         if due.is_empty() {
             return;
         }
         let lease = lease_of(driver);
         let options = Options { ttl: Some(lease), urgent: false };
         driver.command(|core, now| {
-            let epoch = core.local_node().epoch;
             for (key, mut own) in due {
                 // An expiry keeps the version. Any other write or removal ends the lease, and so does a restart.
-                let stored = core.stored_write(&self.of, &key, &self.me);
-                if stored.is_none_or(|stored| (stored.epoch, stored.version) != (epoch, own.version)) {
+                let store = core.as_store();
+                let is_of_this_run = store.register_epoch(&self.of, &key, &self.me) == Some(store.epoch());
+                if !is_of_this_run
+                    || store.last_write(&self.of, &key).is_none_or(|last| last.version != own.version)
+                {
                     continue;
                 }
                 let mut pause = RETRY;
@@ -146,7 +196,7 @@ impl Replica {
                     own.version = record.version;
                     pause = lease / RENEWALS_PER_LEASE;
                 }
-                books.renewals.set(&key, moment + pause, own);
+                renewals.set(&key, moment + pause, own);
             }
         });
     }
@@ -167,32 +217,45 @@ impl Replica {
     fn expire_due(&self) {
         let now = self.link.now();
         let mut expired = Vec::new();
-        let mut books = lock(&self.books);
-        while let Some((key, ())) = books.expiries.pop_due(now) {
-            let update = Update::absent(self.name_of(&key, &self.me));
-            // The node may have joined a cluster since, which has a record of its own.
-            if books.read.get(&update.name) == Some(LOCAL) {
-                expired.extend(self.perform(&mut books, &update));
-            }
+        let mut own = lock(&self.own);
+        while let Some((key, number)) = own.expiries.pop_due(now) {
+            // The node may have joined a cluster since. A record from there has a higher number, and stays.
+            expired.extend(self.clear_row(&key, number, RowSource::Queue));
         }
-        self.publish_next_expiry(&books);
-        drop(books);
-        drop(expired);
+        self.publish_next_expiry(&own);
+        drop(own);
+        discard(expired);
     }
 
-    fn set_expiry(&self, books: &mut Books, key: &Arc<str>, ttl: Option<Duration>) {
-        books.expiries.clear(key);
+    /// Sets the expiry of a local write, and returns the number of that write.
+    fn write_locally(&self, own: &mut OwnWrites, key: &str, ttl: Option<Duration>) -> u64 {
+        let number = self.queue.next_number();
+        own.expiries.clear(key);
         if let Some(ttl) = ttl {
-            let is_first = books.expiries.set(key, self.link.now().saturating_add(ttl), ());
+            let is_first = own.expiries.set(key, self.link.now().saturating_add(ttl), number);
             if is_first {
                 self.link.wake();
             }
         }
-        self.publish_next_expiry(books);
+        self.publish_next_expiry(own);
+        number
     }
 
-    fn publish_next_expiry(&self, books: &Books) {
-        self.next_expiry.store(books.expiries.next().map_or(NEVER, micros), Relaxed);
+    fn touch_locally(&self, key: &str, ttl: Duration) {
+        let now = self.link.now();
+        let mut own = lock(&self.own);
+        let left = own.expiries.get(key).map_or(Duration::ZERO, |end| end.saturating_sub(now));
+        if !left.is_zero()
+            && is_worth_prolonging(left, ttl)
+            && let Some(number) = own.expiries.clear(key)
+        {
+            own.expiries.set(key, now.saturating_add(ttl), number);
+            self.publish_next_expiry(&own);
+        }
+    }
+
+    fn publish_next_expiry(&self, own: &OwnWrites) {
+        self.next_expiry.store(own.expiries.next().map_or(NEVER, micros), Relaxed);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of maps that need the node's inner parts. `tests/api/state` has those of the public calls.
 
 mod model;
+mod queue;
 
 use std::sync::{Barrier, mpsc};
 use std::time::Duration;
@@ -8,10 +9,33 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::feed::Follower as _;
 use super::{OpenMaps, entries::MapEntries};
 use crate::testing::TestCluster;
-use crate::{Options, StateChange, StateType, Value};
+use crate::{Authority, Cluster, Config, NodeId, Options, StateType, Value};
+
+fn on_paused_time() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
+}
+
+/// Starts a cluster on real sockets, whose maps have real threads.
+async fn real_nodes(count: usize) -> Vec<Cluster> {
+    let authority = Authority::generate("test").unwrap();
+    let mut nodes: Vec<Cluster> = Vec::new();
+    for number in 0..count {
+        let config = Config {
+            enabled: true,
+            bind_address: [127, 0, 0, 1].into(),
+            bind_port: 0,
+            seeds: nodes.iter().map(|seed| seed.local_node().address.to_string()).collect(),
+            identity: Some(authority.issue(&NodeId::new(format!("n{number}")).unwrap()).unwrap()),
+            ..Config::default()
+        };
+        nodes.push(Cluster::new(config).unwrap());
+        nodes[number].start().await.unwrap();
+        nodes[number].wait_synced(Duration::from_secs(60)).await.unwrap();
+    }
+    nodes
+}
 
 #[tokio::test(start_paused = true)]
 async fn maps_and_members_are_read_while_the_core_is_locked() {
@@ -54,14 +78,24 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
     let driver = nodes[0].driver();
     let maps = OpenMaps::default();
     let (replica, entries) = maps.open(driver, "slow".into(), MapEntries::<Slow>::default).unwrap();
-    let new = nodes[0].broadcast("slow", "k", &1).unwrap().unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(|| replica.apply(driver, &[(StateChange::Put { new, old: None }, 0)]));
-        DECODING.wait();
-        replica.insert("k", Value::encode(&2).unwrap(), Options::default()).unwrap();
-        DECODING.wait();
-    });
-    assert_eq!(entries.views().get("k").unwrap().0, 2);
+    for is_removal in [false, true] {
+        nodes[0].broadcast("slow", "k", &1).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| replica.work(driver));
+            DECODING.wait();
+            if is_removal {
+                replica.remove("k").unwrap();
+            } else {
+                replica.insert("k", Value::encode(&2).unwrap(), Options::default()).unwrap();
+            }
+            DECODING.wait();
+        });
+        assert_eq!(entries.rows().get("k").map(|slow| slow.0), (!is_removal).then_some(2));
+    }
+    assert!(
+        entries.rows().keys_in(entries.rows().shard_of("k"), u64::MAX).is_empty(),
+        "the empty row has gone"
+    );
 }
 
 /// A node moves to a later epoch without a restart if its clock was set back, or a peer has forged its records.

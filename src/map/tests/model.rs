@@ -6,6 +6,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use proptest::prelude::*;
 use tokio::time::sleep;
 
+use super::{on_paused_time, real_nodes};
 use crate::testing::TestCluster;
 use crate::{
     Cluster, Error, Map, MapChanges, NodeId, NodeMap, StateChange, StateStream, StateType, WriteOptions,
@@ -23,6 +24,7 @@ type Sessions = BTreeMap<NodeId, Arc<Session>>;
 enum Step {
     Insert { keys: u32, ttl: Option<u64> },
     Remove { keys: u32 },
+    Touch { ttl: u64 },
     WriteUnreadable,
     Read { items: usize },
     Reopen,
@@ -39,6 +41,7 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
     let step = prop_oneof![
         8 => (keys(), proptest::option::of(0..20_u64)).prop_map(|(keys, ttl)| Step::Insert { keys, ttl }),
         4 => keys().prop_map(|keys| Step::Remove { keys }),
+        3 => (0..50_u64).prop_map(|ttl| Step::Touch { ttl }),
         1 => Just(Step::WriteUnreadable),
         4 => prop_oneof![1..10_usize, 1..2_000_usize].prop_map(|items| Step::Read { items }),
         1 => Just(Step::Reopen),
@@ -129,18 +132,15 @@ impl Program {
         }
     }
 
-    /// Compares everything with the node's store. `runs` has the present run of each node.
-    fn check(&mut self, node: &Cluster, runs: &BTreeMap<NodeId, u32>) {
+    /// Names a copy that differs from the node's store. `runs` has the present run of each node.
+    fn difference(&mut self, node: &Cluster, runs: &BTreeMap<NodeId, u32>) -> Option<&'static str> {
         self.read(usize::MAX);
         let stored = node.states(&"prices".into());
         let prices =
             stored.iter().filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)));
         let prices: BTreeMap<_, _> = prices.collect();
-        assert!(self.prices.entries() == prices, "the map of {node:?}");
-        assert!(self.prices_copy.entries == prices, "the copy of the map of {node:?}");
-        assert_eq!(self.prices.unreadable(), stored.len() - prices.len());
+        let unreadable = stored.len() - prices.len();
         let versions = stored.into_iter().map(|record| (record.key, record.version));
-        assert!(self.watched == versions.collect(), "the watch of {node:?}");
 
         let mut online = BTreeMap::<String, Arc<Sessions>>::new();
         for record in node.states(&StateType::per_node("online")) {
@@ -149,8 +149,41 @@ impl Program {
                 Arc::make_mut(online.entry(record.key).or_default()).insert(record.source_node, session);
             }
         }
-        assert!(self.online.entries() == online, "the node map of {node:?}");
-        assert!(self.online_copy.entries == online, "the copy of the node map of {node:?}");
+        let copies = [
+            ("the map", self.prices.entries() == prices && self.prices.len() == prices.len()),
+            ("the copy of the map", self.prices_copy.entries == prices),
+            ("the unreadable entries", self.prices.unreadable() == unreadable),
+            ("the watch", self.watched == versions.collect()),
+            ("the node map", self.online.entries() == online),
+            ("the copy of the node map", self.online_copy.entries == online),
+        ];
+        copies.into_iter().find(|(_, is_equal)| !is_equal).map(|(name, _)| name)
+    }
+}
+
+/// Writes keys that other threads and nodes write too, and one key of its own, which it must read back.
+fn write_at_random(node: &Cluster, seed: u64) {
+    let mut program = Program::open(node);
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let own = format!("own-{seed}");
+    for number in 0..400 {
+        let key = rng.u32(number / 8..number / 8 + 4).to_string();
+        let ttl = Duration::from_millis(rng.u64(..50));
+        match rng.u8(..10) {
+            0 => program.prices.insert(&key, &number).unwrap(),
+            1 => program.prices.insert_with(&key, &number, WriteOptions::new().with_ttl(ttl)).unwrap(),
+            2 => program.prices.remove(&key).unwrap(),
+            3 => _ = program.prices.touch(&key, ttl).unwrap(),
+            4 => _ = node.broadcast("prices", key, "text").unwrap(),
+            5 => program.online.insert(&key, &(0, number)).unwrap(),
+            6 => program.online.remove(&key).unwrap(),
+            7 => program.insert(node, &own, (0, number), None),
+            8 => program.read(10),
+            _ => {
+                node.broadcast("prices", own.clone(), &number).unwrap(); // the removal overtakes this in the queue
+                program.remove(node, &own);
+            }
+        }
     }
 }
 
@@ -176,6 +209,9 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
                     programs[at].remove(&node, &key.to_string());
                 }
             }
+            Step::Touch { ttl } => {
+                _ = programs[at].prices.touch(&first.to_string(), Duration::from_secs(ttl)).unwrap()
+            }
             Step::WriteUnreadable => _ = node.broadcast("prices", first.to_string(), "text").unwrap(),
             Step::Read { items } => programs[at].read(items),
             Step::Reopen => {
@@ -199,7 +235,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
     nodes.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == NODES)).await;
     sleep(Duration::from_secs(60)).await;
     for (program, node) in programs.iter_mut().zip(nodes.iter()) {
-        program.check(node, &runs);
+        assert_eq!(program.difference(node, &runs), None, "{node:?}");
     }
     assert!(programs.iter().all(|program| program.prices.entries() == programs[0].prices.entries()));
 }
@@ -211,8 +247,28 @@ mod slow {
     fn maps_and_their_copies_equal_the_store_after_bursts_partitions_expiry_and_restarts() {
         let config = ProptestConfig { max_shrink_iters: 50, ..crate::dev::cases::proptest(80) };
         proptest!(config, |(steps in steps())| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-            runtime.unwrap().block_on(run(steps));
+            on_paused_time().block_on(run(steps));
         });
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn maps_and_their_copies_equal_the_store_after_threads_have_raced() {
+        let nodes = real_nodes(NODES).await;
+        let mut programs: Vec<_> = nodes.iter().map(Program::open).collect();
+        let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
+        for round in 0..10 {
+            std::thread::scope(|scope| {
+                for (seed, node) in (round * 10..).zip(nodes.iter().chain(&nodes)) {
+                    scope.spawn(move || write_at_random(node, seed));
+                }
+            });
+            let begun = crate::util::clock::monotonic();
+            for (program, node) in programs.iter_mut().zip(&nodes) {
+                while let Some(copy) = program.difference(node, &runs) {
+                    assert!(begun.elapsed() < Duration::from_secs(60), "{copy} of {node:?} in round {round}");
+                    sleep(Duration::from_millis(10)).await;
+                }
+            }
+        }
     }
 }

@@ -78,7 +78,7 @@ impl Confirms {
 }
 
 impl Protocol {
-    /// Finds out which live nodes have the current record under a key. Ends in `Output::Confirmed`.
+    /// Finds out which live nodes have the current record or tombstone under a key. Ends in `Output::Confirmed`.
     pub(crate) fn confirm(
         &mut self,
         state_type: &StateType,
@@ -88,12 +88,12 @@ impl Protocol {
         now: Now,
     ) {
         self.enter(now);
-        let Some((source, epoch, seq, _)) = self.store.held(state_type, key) else {
+        let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
             let holders = Holders { lacking: self.alive(), ..Holders::default() };
             self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });
             return;
         };
-        let ask = AskHeld { ticket, state_type: state_type.into(), source, epoch, seq };
+        let ask = AskHeld { ticket, state_type: state_type.into(), source: source.clone(), epoch, seq };
         let confirm = Confirm {
             ask,
             of: state_type.clone(),

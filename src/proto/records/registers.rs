@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::proto::store::{ProviderBatch, StoredWrite, listeners::RecordListeners};
+use crate::proto::store::{ProviderBatch, Store, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
 use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState, util::cold::CollectMap as _};
 
@@ -32,7 +32,6 @@ impl Protocol {
         for effect in effects {
             match effect {
                 Effect::Apply(records) => self.cx.io.outputs.push_back(Output::Apply(records)),
-                Effect::Moved(change, epoch) => self.cx.io.outputs.push_back(Output::Stored(change, epoch)),
                 Effect::Change(change) => {
                     let mut is_shown =
                         change.record().is_none_or(|record| self.store.is_kept(&record.state_type));
@@ -100,8 +99,9 @@ impl Protocol {
         }
     }
 
-    /// Reports a dropped record to the tables, and to readers if it was visible.
+    /// Reports a dropped record to the maps and tables, and to readers if it was visible.
     fn emit_dropped(&mut self, old: SyncableState, epoch: u64) {
+        self.store.note_dropped(&old.state_type, (&old.source_node, epoch), &old.key);
         if old.state_type.stops_counting_at_death() {
             self.cx.io.outputs.push_back(Output::Stored(StateChange::Removed { old: old.clone() }, epoch));
         }
@@ -118,9 +118,9 @@ impl Protocol {
         (self.store.is_kept(state_type) && self.is_visible(state_type, &source, epoch)).then_some(record)
     }
 
-    /// The record or tombstone under a key; for a per-node type, that of `source`.
-    pub(crate) fn stored_write(&self, of: &StateType, key: &str, source: &NodeId) -> Option<StoredWrite> {
-        self.store.stored_write(of, key, source)
+    /// The records, whether or not they are visible.
+    pub(crate) fn as_store(&self) -> &Store {
+        &self.store
     }
 
     /// The type with this name and the other kind, if it has records and nobody has written this one.

@@ -1,4 +1,4 @@
-//! Packs records for their provider. The core then allocates once for a batch, and the provider's thread both allocates
+//! Packs records for a provider or a map. The core then allocates once for a batch, and the reader's thread both allocates
 //! and frees each record: memory that another thread frees costs glibc several times as much.
 
 use std::{ops::Range, time::SystemTime};
@@ -75,6 +75,23 @@ impl Delivery {
         self.heads.len()
     }
 
+    pub(crate) fn source(&self) -> &NodeId {
+        &self.source
+    }
+
+    /// The bytes of the keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.keys.len() + self.values.len()
+    }
+
+    /// The key and the version of each record, and its value unless it is deleted.
+    pub(crate) fn borrowed(&self) -> impl Iterator<Item = (&str, u64, Option<&[u8]>)> {
+        self.heads.iter().map(|head| {
+            let value = (!head.deleted).then(|| &self.values[head.value.clone()]);
+            (&self.keys[head.key.clone()], head.version, value)
+        })
+    }
+
     /// Unpacks the records. Each owns its bytes, so that a provider that keeps one does not pin the others.
     pub(crate) fn records(&self) -> impl Iterator<Item = SyncableState> {
         self.heads.iter().map(|head| SyncableState {
@@ -95,7 +112,14 @@ impl Delivery {
         self.add(record.key, value, record.head.version, wall_time(record.head.timestamp_ms), deleted);
     }
 
-    fn add(&mut self, key: &str, value: &[u8], version: u64, timestamp: SystemTime, deleted: bool) {
+    pub(super) fn add(
+        &mut self,
+        key: &str,
+        value: &[u8],
+        version: u64,
+        timestamp: SystemTime,
+        deleted: bool,
+    ) {
         self.heads.push(Head {
             key: self.keys.len()..self.keys.len() + key.len(),
             value: self.values.len()..self.values.len() + value.len(),

@@ -14,7 +14,7 @@ pub(super) const AHEAD_MS: u64 = 24 * 3_600 * 1_000;
 /// The bound's growth per millisecond: far above any write rate, so honest nodes never reach it.
 const PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles are exact.
-const COUNTED_PER_MS: u64 = 1 << 12;
+pub(crate) const COUNTED_PER_MS: u64 = 1 << 12;
 /// The step above a record with a wrong timestamp is below this: 50 days, which the clock passes in 17 minutes.
 const ELAPSED_MAX_MS: u64 = 1 << 32;
 /// The limit of the bound. It leaves room above all accepted versions, however wrong the wall clock is.

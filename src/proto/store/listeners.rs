@@ -10,11 +10,13 @@ pub(crate) struct Heard {
     pub(crate) changes: bool,
     /// Peers' records, for a provider.
     pub(crate) records: bool,
+    /// Every change, in the journal.
+    pub(crate) map: bool,
 }
 
 type Ask = dyn Fn(&StateType) -> Heard + Send + Sync;
 
-/// The host's callback. By default all effects are wanted.
+/// The host's callback. By default all effects are wanted, and no journal is kept.
 #[derive(Clone, Default)]
 pub(crate) struct RecordListeners(Option<Arc<Ask>>);
 
@@ -25,7 +27,7 @@ impl RecordListeners {
 
     /// Call once per batch: the callback takes locks.
     pub(crate) fn interest_in(&self, of: &StateType) -> Heard {
-        self.0.as_ref().map_or(Heard { changes: true, records: true }, |ask| ask(of))
+        self.0.as_ref().map_or(Heard { changes: true, records: true, map: false }, |ask| ask(of))
     }
 }
 

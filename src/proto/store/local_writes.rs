@@ -127,10 +127,15 @@ impl Store {
         Some(old)
     }
 
-    /// Writes a tombstone whatever is stored. It lasts for the full time, since the write that it must beat may not expire.
+    /// Writes a tombstone whatever is stored.
     pub(crate) fn erase(&mut self, of: &StateType, key: &str, now: Now, effects: &mut Vec<Effect>) {
-        let fate = Fate::Ended(now.time + self.config.tombstone_ttl);
-        let record = self.own(self.version_for(of, key, now), now.wall_ms, fate, Bytes::new());
+        let fate = if self.is_live(of, key, &self.config.me) {
+            self.tombstone(of, key, &self.config.me, now)
+        } else {
+            Fate::Ended(now.time + self.config.tombstone_ttl) // the unknown write that it must beat may not expire
+        };
+        let version = self.version_for(of, key, now).max(self.version_beyond_prolonging(of, key));
+        let record = self.own(version, now.wall_ms, fate, Bytes::new());
         self.write(of, key, record, false, effects);
     }
 

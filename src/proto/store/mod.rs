@@ -8,7 +8,7 @@
 //! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of them.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
 //! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which effects are wanted.
-//! - `delivery`: records on their way to a provider.
+//! - `delivery`: records on their way to a provider or a map. `journal`: the changes for maps. `prolonging`: sliding expiries.
 
 mod adoption;
 mod delivery;
@@ -16,11 +16,13 @@ mod delta;
 mod dots;
 mod guarded;
 mod index;
+mod journal;
 pub(crate) mod lamport;
 pub(crate) mod listeners;
 mod local_writes;
 mod merge;
 mod outbox;
+mod prolonging;
 mod proofs;
 pub(super) mod ranges;
 mod retired;
@@ -45,17 +47,19 @@ pub(crate) use self::{
     delivery::{Delivery, ProviderBatch},
     delta::{Cursor, Holdings, Postponed},
     guarded::Precedence,
+    journal::MapBatch,
     local_writes::undate_tombstones,
     outbox::SendLane,
+    prolonging::is_worth_prolonging,
     proofs::{Alike, SourceCursor},
     retirement::Attendance,
-    table::{BlockSums, Vector, signer_of},
+    table::{BlockSums, TypeSize, Vector, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, RoleRules};
 use crate::wire::{Dots, Signed, TypeName, limits};
 use crate::{
-    NodeId, StateChange, StateType, SyncableState, Value,
+    NodeId, StateChange, StateType, SyncableState,
     util::{cold::CollectMap as _, small_map::SmallMap},
 };
 
@@ -106,17 +110,6 @@ pub(crate) enum Effect {
     Apply(Delivery),
     /// The value under a key changed, locally or remotely.
     Change(StateChange),
-    /// A per-node record of a program has moved to this epoch, and is otherwise unchanged. Only a `NodeMap` cares.
-    Moved(StateChange, u64),
-}
-
-/// A register's record or tombstone.
-#[derive(Clone)]
-pub(crate) struct StoredWrite {
-    /// `None` if it was removed or has expired.
-    pub(crate) value: Option<Value>,
-    pub(crate) version: u64,
-    pub(crate) epoch: u64,
 }
 
 /// The result of merging a batch.
@@ -153,6 +146,7 @@ pub(crate) struct Store {
     /// The last sequence number of this epoch, by type.
     seqs: SmallMap<StateType, u64>,
     outbox: Outbox,
+    journal: journal::MapJournal,
     listeners: RecordListeners,
     roles: RoleRules,
     /// By guarded type, the version up to which tombstones are collected.
@@ -171,6 +165,7 @@ impl Store {
             tables: BTreeMap::new(),
             seqs: SmallMap::new(),
             outbox: Outbox::default(),
+            journal: journal::MapJournal::default(),
             listeners: RecordListeners::default(),
             roles: RoleRules::default(),
             collected: SmallMap::new(),
@@ -187,6 +182,11 @@ impl Store {
 
     pub(crate) fn next_version(&self, now: Now) -> u64 {
         self.clock.tick(now.wall_ms)
+    }
+
+    /// The epoch of this node's writes.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.config.epoch
     }
 
     /// The reading of the version clock.
@@ -247,9 +247,16 @@ impl Store {
         // The same value under a new dot is a change only for observations, whose visibility depends on the epoch.
         if interest.changes && (taken.is_news || state_type.stops_counting_at_death()) {
             effects.extend(change_by(state_type, record, old).map(Effect::Change));
-        } else if interest.changes && state_type.is_per_node() && !state_type.is_reserved() {
-            effects
-                .extend(change_by(state_type, record, old).map(|change| Effect::Moved(change, record.epoch)));
+        }
+        if interest.map {
+            let value = (!record.is_deleted()).then_some(record.value);
+            self.journal.note(
+                state_type,
+                (record.source, record.epoch),
+                record.key,
+                record.head.version,
+                value,
+            );
         }
         Some(taken)
     }
@@ -288,10 +295,18 @@ impl Store {
         Some((held.source().clone(), held.epoch(), held.seq(), held.to_state(state_type)))
     }
 
-    pub(crate) fn stored_write(&self, of: &StateType, key: &str, source: &NodeId) -> Option<StoredWrite> {
-        let held = self.stored(of, key, source)?;
-        let value = (!held.is_deleted()).then(|| Value::from_checked(held.value_bytes()));
-        Some(StoredWrite { value, version: held.version(), epoch: held.epoch() })
+    /// The dot of the record or the tombstone under a key; for a per-node type, of this node's own.
+    pub(crate) fn last_dot(&self, of: &StateType, key: &str) -> Option<(&NodeId, u64, u64)> {
+        Some(self.stored(of, key, &self.config.me)?.dot())
+    }
+
+    pub(crate) fn size_of(&self, of: &StateType) -> TypeSize {
+        self.tables.get(of).map(RecordTable::size).unwrap_or_default()
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(crate) fn sizes(&self) -> Vec<(StateType, TypeSize)> {
+        self.tables.iter().map(|(of, table)| (of.clone(), table.size())).collect()
     }
 
     pub(crate) fn has_live_records(&self, of: &StateType) -> bool {

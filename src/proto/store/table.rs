@@ -37,6 +37,15 @@ pub(crate) type Vector = BTreeMap<(NodeId, u64), Ranges>;
 /// The hash of each block of stored records, by source and epoch.
 pub(crate) type BlockSums = BTreeMap<(NodeId, u64), BTreeMap<u64, u64>>;
 
+/// The amount that is stored of one type.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TypeSize {
+    pub(crate) records: usize,
+    pub(crate) tombstones: usize,
+    /// The bytes of the keys and values of both.
+    pub(crate) bytes: usize,
+}
+
 /// The known dots and stored records of one epoch of a source.
 #[derive(Clone, Debug)]
 pub(super) struct SourceEpoch {
@@ -86,6 +95,8 @@ pub(super) struct RecordTable {
     /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
     named: OnceLock<u64>,
     live: usize,
+    /// Invariant: the sum of the lengths of all keys and values.
+    bytes: usize,
 }
 
 impl RecordTable {
@@ -107,6 +118,7 @@ impl RecordTable {
             leases: 0,
             named: OnceLock::new(),
             live: 0,
+            bytes: 0,
         }
     }
 
@@ -133,6 +145,10 @@ impl RecordTable {
 
     pub(super) fn live(&self) -> usize {
         self.live
+    }
+
+    pub(super) fn size(&self) -> TypeSize {
+        TypeSize { records: self.live, tombstones: self.tombstones.len(), bytes: self.bytes }
     }
 }
 
@@ -418,6 +434,7 @@ impl RecordTable {
         if let Some((deadlines, at)) = self.deadlines(fate) {
             deadlines.insert((at, number));
         }
+        self.bytes += record.key.len() + record.value.len();
         self.live += usize::from(!record.is_deleted());
         if matches!(fate, Fate::Ends(_)) {
             self.leases = self.leases.wrapping_add(sum);
@@ -435,6 +452,7 @@ impl RecordTable {
         let (hash, sum) = terms(held.hash(), fate);
         let signer = signer_of(held.proof());
         let entry = held.entry() as usize;
+        self.bytes -= held.key_bytes().len() + held.value().len();
         let entry = &mut self.entries[entry];
         entry.dots.remove(seq, number, sum);
         entry.stays = entry.stays.wrapping_sub(hash);

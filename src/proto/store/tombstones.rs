@@ -25,8 +25,11 @@ impl Store {
             let mut interest = None;
             for _ in 0..PAGE {
                 let Some((key, old)) = table.expire_next(now.time, kept) else { break };
-                let old = old.to_state(state_type, &key);
                 let wanted = interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
+                if wanted.map {
+                    self.journal.note(state_type, (&old.source, old.epoch), &key, old.head.version, None);
+                }
+                let old = old.to_state(state_type, &key);
                 if wanted.records {
                     effects.push(Effect::Apply(old.gone().into()));
                 }

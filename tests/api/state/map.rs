@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use phalanx::{Cluster, Config, Error, Map, state::StateType, testing::TestCluster};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{lasting, ready, secs};
-use crate::support::{lines::Lines, wait::Wait};
+use crate::support::lines::Lines;
 
 fn prices(nodes: &TestCluster) -> Vec<Map<u32>> {
     nodes.iter().map(|node| node.map("prices").unwrap()).collect()
@@ -22,10 +22,6 @@ async fn a_removal_beats_an_earlier_write_that_is_still_on_its_way() {
     let maps = prices(&nodes);
     nodes.delay(&[&[0]], Duration::from_millis(40));
     maps[0].insert("7", &100).unwrap();
-    let (written, wait) = (SystemTime::now(), Wait::begin());
-    while written.elapsed().unwrap_or_default().as_millis() < 2 {
-        wait.block("the wall clock, which orders the writes, has moved");
-    }
     assert_eq!(maps[1].get("7"), None);
     maps[1].remove("7").unwrap();
     sleep(secs(5)).await;
@@ -171,14 +167,62 @@ async fn a_read_allocates_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handles_of_one_name_share_a_copy_that_goes_with_the_last() {
+async fn a_map_stays_open_without_handles_and_goes_with_its_cluster() {
     let nodes = TestCluster::start(1).await.unwrap();
-    let handles = [0, 1].map(|_| nodes[0].map("prices").unwrap());
-    handles[0].insert("7", &1).unwrap();
-    let value = Arc::downgrade(&handles[1].get("7").unwrap());
-    drop(handles);
-    assert!(value.upgrade().is_none());
-    assert_eq!(nodes[0].map("prices").unwrap().get("7"), Some(Arc::new(1)));
+    nodes[0].map("prices").unwrap().insert("7", &1).unwrap();
+    let [first, second] =
+        [0, 1].map(|_| Arc::downgrade(&nodes[0].map::<i32>("prices").unwrap().get("7").unwrap()));
+    assert!(first.ptr_eq(&second));
+    nodes[0].map::<()>("unused").unwrap();
+    nodes[0].node_map::<()>("unused").expect("a map without handles or entries claims no name");
+    drop(nodes);
+    assert!(first.upgrade().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn maps_of_one_name_and_different_types_see_the_writes_of_each_other() {
+    let nodes = TestCluster::start(1).await.unwrap();
+    let narrow: Map<u8> = nodes[0].map("prices").unwrap();
+    let wide: Map<u64> = nodes[0].map("prices").unwrap();
+    narrow.insert("7", &1).unwrap();
+    wide.insert("8", &1_000).unwrap();
+    nodes.until("both have both", |_| (wide.len(), narrow.len(), narrow.unreadable()) == (2, 1, 1)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_later_write_wins_in_a_test_cluster() {
+    let nodes = TestCluster::start(2).await.unwrap();
+    let maps = prices(&nodes);
+    for key in 0..50 {
+        maps[1].insert(&key.to_string(), &1).unwrap();
+        maps[0].insert(&key.to_string(), &2).unwrap();
+    }
+    sleep(secs(5)).await;
+    assert!(maps.iter().flat_map(Map::entries).all(|(_, price)| *price == 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_of_many_entries_gives_way_to_other_tasks() {
+    let nodes = TestCluster::start(1).await.unwrap();
+    let prices = &prices(&nodes)[0];
+    for key in 0..2_000 {
+        prices.insert(&key.to_string(), &key).unwrap();
+    }
+    for stream in [prices.changes().map(drop).boxed(), nodes[0].watch(&"prices".into()).map(drop).boxed()] {
+        let other = tokio::spawn(async {});
+        stream.take(2_000).count().await;
+        assert!(other.is_finished());
+    }
+    assert_eq!(ready(&mut prices.changes()).len(), 2_000, "a reader without a task gets all at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_debug_form_of_an_event_has_no_value() {
+    let nodes = TestCluster::start(1).await.unwrap();
+    let mut events = nodes[0].events();
+    nodes[0].map("tokens").unwrap().insert("alice", &"hunter2".to_owned()).unwrap();
+    let shown = format!("{:?}", ready(&mut events));
+    assert!(shown.contains("alice") && !shown.contains("hunter2"), "{shown}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,9 +1,9 @@
 //! The snapshot of the members.
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use phalanx::{EventKind, Membership, NodeId, testing::TestCluster};
+use phalanx::{Cluster, Config, EventKind, Membership, NodeId, testing::TestCluster};
 
-use crate::support::nodes::id;
+use crate::support::{lines::Lines, nodes::id};
 
 fn owners(members: &Membership) -> Vec<NodeId> {
     (0..30).map(|key| members.owner(key.to_string()).unwrap().clone()).collect()
@@ -36,4 +36,34 @@ async fn a_snapshot_awaits_the_next_until_the_cluster_is_dropped() {
     assert!(stopped.is_empty());
     drop(nodes);
     assert!(stopped.changed().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_takes_its_jobs_only_between_its_sync_and_its_stop() {
+    let jobs = |members: &Membership| (0..30).filter(|job| members.is_mine(job.to_string())).count();
+    let nodes = TestCluster::start(3).await.unwrap();
+    assert_eq!(nodes.iter().map(|node| jobs(&node.members())).sum::<usize>(), 30);
+    let node = &nodes[2];
+    let share = jobs(&node.members());
+    assert!(node.members().is_mine_where("any", |member| member.node_id == id("n2")));
+    node.stop().await.unwrap();
+    assert!(!node.is_synced());
+    let first_jobs = async {
+        let mut members = node.members();
+        while jobs(&members) == 0 {
+            members = members.changed().await.unwrap();
+        }
+        (jobs(&members), node.is_synced())
+    };
+    assert_eq!(tokio::join!(first_jobs, node.start()).0, (share, true));
+}
+
+#[tokio::test]
+async fn a_node_that_is_not_enabled_names_the_setting_and_takes_every_job() {
+    let (lines, _kept) = Lines::keep_at(tracing::Level::INFO);
+    let node = Cluster::new(Config::default()).unwrap();
+    node.start().await.unwrap();
+    assert_eq!(lines.with(&["runs alone", "enabled"]).len(), 1);
+    assert!(node.wait_synced(super::secs(1)).await.unwrap_err().to_string().contains("`enabled`"));
+    assert!(node.members().is_mine("renew") && !node.is_synced());
 }

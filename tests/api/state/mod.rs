@@ -5,6 +5,7 @@ mod map;
 mod members;
 mod node_map;
 mod records;
+mod sessions;
 mod threads;
 
 use std::time::Duration;

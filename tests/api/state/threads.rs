@@ -66,5 +66,6 @@ mod slow {
         processes[1].wait_synced(LIMIT).await.unwrap();
         assert!(matches!(old.insert("late", &1), Err(phalanx::Error::NotRunning)));
         assert_eq!((old.len(), new.len()), (2_000, 2_000));
+        assert_eq!(processes.each_ref().map(|process| process.members().is_mine("job")), [false, true]);
     }
 }

@@ -32,6 +32,7 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("PhalanxBackendsDown", json!({"state": "down"})),
         ("PhalanxNodeFrozen", json!({"node_id": "lb-2"})),
         ("PhalanxStateUnsaved", json!({"node_id": "lb-2"})),
+        ("PhalanxStoreGrowing", json!({"node_id": "lb-1", "type": "pages"})),
         ("PhalanxDrainOld", json!({"backend": "web-1"})),
         ("PhalanxDrainUnknown", json!({})),
         ("PhalanxRollStopped", json!({"backend": "left"})),
@@ -148,11 +149,11 @@ fn exchange(server: SocketAddr, requests: &str) -> String {
     io::read_to_string(stream).unwrap()
 }
 
-/// The rules with each `for` cut to a second, and a day's age of a drain to two seconds.
+/// The rules with each `for` and a subquery's step cut to a second, and a day's age of a drain to two seconds.
 fn hastened_rules() -> String {
     let hasten = |line: &str| match line.split_once("for: ") {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 1s\n"),
-        _ => line.replace("> 86400", "> 2") + "\n",
+        _ => line.replace("> 86400", "> 2").replace("[1h:1m]", "[1m:1s]") + "\n",
     };
     include_str!("../../../contrib/alerts.yml").lines().map(hasten).collect()
 }
@@ -332,8 +333,14 @@ async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
     };
     let (with_rule, awaited) =
         expected().into_iter().partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
+    let begun = Instant::now();
+    let mut pages = 0;
     prometheus
         .await_firing(awaited, || {
+            while pages <= begun.elapsed().as_secs() {
+ pages += 1;
+                one.connect().ask(&json!({"command": "set", "state_type": "pages", "key": pages.to_string(), "value": "x".repeat(50_000)}));
+            }
             use_healthy();
             check_limit(ports.troubled_limits, "api", 1);
         })

@@ -502,6 +502,43 @@ async fn a_release_carries_keeps_and_edits_the_entries_of_maps() {
 }
 
 #[tokio::test]
+async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() {
+    let Some([old, _]) = programs() else { return };
+    let desk = Desk::new();
+    let agent = start(&desk, &old, "lb-1", None).await;
+    let mut config = nodes::node(&desk.authority, "program", &[]);
+    config.seeds = vec![agent.address.clone()];
+    config.sign = phalanx::Sign::All;
+    config.state_dir = Some(desk.path("program-state"));
+    config.persist_state = true;
+    let program = nodes::started(config).await;
+    let sessions = program.map::<String>("sessions").unwrap();
+    for user in ["alice", "bob"] {
+        run(&desk, &old, &format!("set sessions {user} cart --ttl 600"), 0);
+    }
+    until("the map has both", || sessions.len() == 2).await;
+    program.wait_synced(LIMIT).await.unwrap();
+    program.stop().await.unwrap();
+    assert_eq!(
+        agent.connect().ask(&json!({ "command": "remove", "state_type": "sessions", "key": "alice" }))["ok"],
+        true
+    );
+    agent.signal("STOP"); // so the program has only its saved state
+    program.start().await.unwrap();
+    for user in ["alice", "bob"] {
+        assert!(sessions.touch(user, std::time::Duration::from_secs(3_600)).unwrap());
+        assert_eq!(program.get(&"sessions".into(), user).unwrap().source_node, program.node_id());
+    }
+    agent.signal("CONT");
+    until("the release has the prolongation", || {
+        run(&desk, &old, "get sessions --json", 0).contains("program")
+    })
+    .await;
+    until("the map has the removal", || sessions.entries().keys().eq(["bob"])).await;
+    assert!(!run(&desk, &old, "get sessions", 0).contains("alice"));
+}
+
+#[tokio::test]
 async fn a_release_that_is_asked_to_widen_a_connection_answers_every_message() {
     let Some([old, _]) = programs() else { return };
     let desk = Desk::new();

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{BACKENDS, tables::Tables};
-use crate::map::views::Views;
+use crate::lb::views::Views;
 use crate::{
     lb::{
         FloorRules, MinReady, PoolMember,

@@ -41,6 +41,10 @@ impl RecordTable {
         });
         let digest = ranges.fold(digest, u64::wrapping_add);
         assert_eq!((digest, stay + ends), (self.digest, self.live), "the hash of all, and how many live");
+        assert_eq!(
+            self.bytes,
+            self.from(0).map(|(_, held)| held.key().len() + held.value().len()).sum::<usize>()
+        );
         assert_eq!(leases, self.leases, "the hash of those that expire");
         // Each record was found in each index, so with as many entries as records there is nothing else in it.
         let all = stay + ends + ended;

@@ -201,7 +201,7 @@ fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
             prop_assert_eq!(&outcome, &expected);
             let applied: usize = effects.iter().map(|effect| match effect {
                 Effect::Apply(delivery) => delivery.len(),
-                Effect::Change(_) | Effect::Moved(..) => 0,
+                Effect::Change(_) => 0,
             }).sum();
             prop_assert_eq!(applied as u64 + renumbered, outcome.accepted);
             prop_assert_eq!(dots_of(&store), dots.clone());

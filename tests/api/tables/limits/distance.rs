@@ -76,7 +76,7 @@ async fn a_slow_joiner_denies_no_client_of_the_other_nodes() {
     let limits = Limits::attach(&joiner).unwrap();
     joiner.start().await.unwrap();
     let mut clients = 0;
-    while joiner.wait_synced(Duration::ZERO).await.is_err() {
+    while !joiner.is_synced() {
         assert!(fleet.ask(clients, &format!("client-{clients}"), DAILY.strict()).await.is_allowed());
         clients += 1;
         pause(20).await;

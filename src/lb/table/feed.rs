@@ -1,31 +1,20 @@
-//! Keeps a map or a table up to date with the store and the membership, across restarts of the node.
-//!
-//! A feed is a thread, so that its follower needs no runtime; it begins with the cluster's first `start`. In tests on
-//! paused time it is a task instead, because paused time would advance without waiting for a thread.
+//! Keeps a table up to date with the store and the membership, across restarts of the node.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Context, Poll, Wake, Waker};
-use std::{future::poll_fn, ops::ControlFlow, thread::Thread, time::Duration};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::{ops::ControlFlow, time::Duration};
 
-use tokio::{
-    runtime::Handle,
-    sync::mpsc,
-    time::{Instant, timeout},
-};
+use tokio::sync::mpsc;
 
-use crate::driver::{Core, Driver, TableInput, Threads, core_clock};
-use crate::util::clock;
-use crate::{Error, StateChange, StateStream, StateType, util::task::boxed};
+use crate::driver::{Driver, TableInput};
+use crate::map::link::{FeedLink, Moment, NextTurn};
+use crate::{StateChange, StateStream, StateType};
 
 /// Capacity of the change queues into a follower and out of a table. A joining node gets records faster than a table
 /// applies them, and a death may change all views at once. A queued change costs about 300 bytes.
 pub(crate) const ROOM: usize = 65_536;
 /// Changes applied under one lock, so that readers never wait for long.
-pub(super) const SLICE: usize = 512;
-
-/// Time since the follower was made.
-pub(crate) type Moment = Duration;
+const SLICE: usize = 512;
 
 /// A copy of some types of the store. Its feed makes one call at a time.
 pub(crate) trait Follower: Send + Sync + 'static {
@@ -44,9 +33,9 @@ pub(crate) trait Follower: Send + Sync + 'static {
     fn next_timeout(&self) -> Option<Moment>;
 
     /// Notes that the copy has the initial sync of this run.
-    fn note_synced(&self, _run: u64) {}
+    fn note_synced(&self, run: u64);
     /// Notes that the copy has the saved state on which an unsynced node has fallen back.
-    fn note_restored(&self) {}
+    fn note_restored(&self);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,70 +48,6 @@ pub(crate) enum ResetCause {
     Stopped,
     /// The settings keep one of the types from being shared.
     SwitchedOff,
-}
-
-/// A follower's connection to its node and its feed. It keeps neither alive.
-pub(crate) struct FeedLink {
-    driver: Weak<Driver>,
-    threads: Arc<Threads>,
-    begun: Instant,
-    /// The runtime whose paused time is the cluster's, in a test.
-    paused: Option<Handle>,
-    waker: OnceLock<Waker>,
-    /// The feed's number, if it had to wait for its thread.
-    job: OnceLock<u64>,
-    is_closed: AtomicBool,
-}
-
-impl FeedLink {
-    pub(crate) fn new(driver: &Arc<Driver>) -> Self {
-        Self {
-            driver: Arc::downgrade(driver),
-            threads: Arc::clone(driver.threads()),
-            begun: clock::monotonic(),
-            paused: core_clock::paused(),
-            waker: OnceLock::new(),
-            job: OnceLock::new(),
-            is_closed: AtomicBool::new(false),
-        }
-    }
-
-    pub(crate) fn driver(&self) -> Option<Arc<Driver>> {
-        self.driver.upgrade()
-    }
-
-    pub(crate) fn now(&self) -> Moment {
-        // A subscriber's thread has no runtime, and would read a clock that is not paused.
-        let _clock = self.paused.as_ref().map(Handle::enter);
-        self.moment_of(clock::monotonic())
-    }
-
-    pub(crate) fn moment_of(&self, instant: Instant) -> Moment {
-        instant.saturating_duration_since(self.begun)
-    }
-
-    /// Whether the cluster's first `start` has given the feed its thread.
-    pub(crate) fn has_begun(&self) -> bool {
-        self.threads.have_begun()
-    }
-
-    /// Has the feed ask the follower for its work and its next timeout again.
-    pub(crate) fn wake(&self) {
-        if let Some(waker) = self.waker.get() {
-            waker.wake_by_ref();
-        }
-    }
-
-    /// Ends the feed after its current turn.
-    pub(crate) fn close(&self) {
-        self.is_closed.store(true, SeqCst);
-        self.wake();
-        self.threads.forget(self.job.get().copied());
-    }
-
-    pub(crate) fn is_closed(&self) -> bool {
-        self.is_closed.load(SeqCst)
-    }
 }
 
 pub(crate) struct Feed {
@@ -171,56 +96,12 @@ impl Feed {
         feed
     }
 
-    /// Continues in the background, until the follower or the cluster is gone. A new thread calls `on_thread` first.
-    pub(crate) fn spawn(
-        self,
-        link: &FeedLink,
-        name: &'static str,
-        on_thread: impl FnOnce() + Send + 'static,
-    ) -> Result<(), Error> {
-        if let Some(runtime) = &link.paused {
-            drop(runtime.spawn(boxed(self.serve_as_task())));
-            return Ok(());
-        }
-        let spawned = link.threads.run(name, move || {
-            on_thread();
-            self.serve();
-        });
-        if let Some(job) = spawned.map_err(|source| Error::NoThread { source })? {
-            link.job.get_or_init(|| job);
-        }
-        Ok(())
-    }
-
-    fn serve(mut self) {
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-        let mut cx = Context::from_waker(&waker);
-        while let ControlFlow::Continue(rest) = self.work(&mut cx) {
-            match rest {
-                Some(rest) => std::thread::park_timeout(rest),
-                None => std::thread::park(),
-            }
-        }
-    }
-
-    async fn serve_as_task(mut self) {
-        while let ControlFlow::Continue(rest) = poll_fn(|cx| Poll::Ready(self.work(cx))).await {
-            // The future is pending once. The task is polled again only after it was woken.
-            let mut sleeps = Some(Poll::Pending);
-            let woken = poll_fn(|_| sleeps.take().unwrap_or(Poll::Ready(())));
-            match rest {
-                Some(rest) => _ = timeout(rest, woken).await,
-                None => woken.await,
-            }
-        }
-    }
-
     /// Does all pending work and returns how long to sleep. Breaks once the follower or the cluster is gone.
-    fn work(&mut self, cx: &mut Context<'_>) -> ControlFlow<(), Option<Duration>> {
+    pub(crate) fn work(&mut self, cx: &mut Context<'_>) -> NextTurn {
         loop {
             let Some(follower) = self.follower.upgrade() else { return ControlFlow::Break(()) };
             let link = follower.link();
-            link.waker.get_or_init(|| cx.waker().clone()); // the same each time
+            link.set_waker(cx);
             // Checked after the waker is set, so that a later close wakes this thread.
             if link.is_closed() {
                 return ControlFlow::Break(());
@@ -333,7 +214,7 @@ impl Feed {
             follower.reset(driver, ResetCause::Stopped);
             return;
         }
-        let is_synced = driver.read(Core::is_synced).unwrap_or(false);
+        let is_synced = driver.is_synced();
         self.unsynced = if is_synced { 0 } else { self.streams.len() };
         for stream in &mut self.streams {
             stream.read_again();
@@ -369,12 +250,4 @@ enum Turn {
     Idle,
     /// The cluster is gone.
     Over,
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
 }

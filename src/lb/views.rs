@@ -1,4 +1,4 @@
-//! The values of a map or a table by key, for the request path. A change briefly locks one of many shards, so readers never
+//! The values of a table by key, for the request path. A change briefly locks one of many shards, so readers never
 //! wait for a writer's other work.
 
 use std::borrow::Borrow;
@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 
 use hashbrown::{HashTable, hash_table::Entry};
 
-use super::sharded::{Sharded, shard_number};
+use crate::map::sharded::Sharded;
 use crate::util::sync::{read, write};
 
 type Row<V> = (Arc<str>, Arc<V>);
@@ -119,18 +119,6 @@ impl<V> Views<V> {
         V: Clone,
     {
         self.all().into_iter().map(|(key, view)| (key, Arc::unwrap_or_clone(view))).collect()
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.shards.all().iter().map(|shard| read(shard).len()).sum()
-    }
-
-    pub(super) fn shard_of(&self, key: &str) -> usize {
-        shard_number(self.shards.place(key).0)
-    }
-
-    pub(super) fn keys_in(&self, shard: usize) -> Vec<Arc<str>> {
-        read(&self.shards.all()[shard]).iter().map(|(key, _)| Arc::clone(key)).collect()
     }
 
     fn hash_of(&self, (key, _): &Row<V>) -> u64 {

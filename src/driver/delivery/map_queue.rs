@@ -1,0 +1,228 @@
+//! The queue of packed changes on their way to one map.
+//!
+//! Changes get their numbers under the core's lock, so a higher number means a later state of the store. A queue that has grown
+//! much larger than the stored type takes no more changes, and its map reads the store again.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, RwLock, Weak};
+
+use tokio::sync::mpsc;
+
+use crate::StateType;
+use crate::driver::{Core, Driver, TableInput};
+use crate::proto::store::{MapBatch, TypeSize};
+use crate::util::sync::{lock, read, write};
+
+/// The bytes that may wait for a map of any size.
+const ROOM_MIN: usize = 4 << 20;
+/// The bytes of a queued record besides its key and value.
+const RECORD_OVERHEAD: usize = 64;
+
+/// The map at the end of a queue.
+pub(crate) trait MapReader: Send + Sync {
+    /// Wakes the map's thread. May be called under any lock.
+    fn wake(&self);
+    /// Applies a few waiting changes on this thread, or else wakes the map's own. The caller holds no lock.
+    fn catch_up(&self);
+    /// The number of stored entries that do not decode. Takes no lock.
+    #[cfg(feature = "metrics")]
+    fn unreadable(&self) -> usize;
+}
+
+pub(crate) enum MapInput {
+    Changes(Arc<MapBatch>),
+    /// Changes were dropped, or the map is new. No further ones come before `MapQueue::resume`.
+    Lagged,
+    /// The end of a page of the store, with the start of the next.
+    PageEnd(Option<u32>),
+    /// A run has begun, with an empty store. All of its changes follow.
+    NewStore,
+    /// The first sync with the peers is complete.
+    Synced,
+    Members,
+    /// A barrier: the map drops it once it has all earlier changes.
+    Mark(mpsc::Sender<()>),
+}
+
+pub(crate) struct MapQueue {
+    of: StateType,
+    reader: Weak<dyn MapReader>,
+    waiting: Mutex<WaitingInputs>,
+}
+
+#[derive(Default)]
+struct WaitingInputs {
+    inputs: VecDeque<(u64, MapInput)>,
+    last_number: u64,
+    /// Invariant: the sum of `MapInput::size` over `inputs`.
+    size: usize,
+    /// The batches that the map has not applied, including one that it has taken.
+    unapplied: usize,
+    has_lagged: bool,
+    /// The map itself is writing, and needs no echo.
+    is_muted: bool,
+}
+
+/// The queues of a node's maps. A type has one for each Rust type into which the program decodes it.
+#[derive(Default)]
+pub(crate) struct MapQueues(RwLock<Vec<Arc<MapQueue>>>);
+
+impl MapInput {
+    fn size(&self) -> usize {
+        let Self::Changes(batch) = self else { return 0 };
+        batch.records.bytes() + batch.records.len() * RECORD_OVERHEAD
+    }
+}
+
+impl WaitingInputs {
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn push(&mut self, input: MapInput) {
+        self.size += input.size();
+        self.unapplied += usize::from(matches!(input, MapInput::Changes(_)));
+        self.has_lagged |= matches!(input, MapInput::Lagged);
+        let number = self.next_number();
+        self.inputs.push_back((number, input));
+    }
+}
+
+impl MapQueue {
+    /// Takes the next input with its number, if `is_wanted`.
+    pub(crate) fn pop_if(&self, is_wanted: impl FnOnce(&MapInput) -> bool) -> Option<(u64, MapInput)> {
+        let mut waiting = lock(&self.waiting);
+        let size = waiting.inputs.front().filter(|(_, input)| is_wanted(input))?.1.size();
+        waiting.size -= size;
+        waiting.inputs.pop_front()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.waiting).inputs.is_empty()
+    }
+
+    pub(crate) fn note_applied(&self) {
+        lock(&self.waiting).unapplied -= 1;
+    }
+
+    pub(crate) fn has_unapplied(&self) -> bool {
+        lock(&self.waiting).unapplied > 0
+    }
+
+    /// Numbers a change that does not pass through the queue.
+    pub(crate) fn next_number(&self) -> u64 {
+        lock(&self.waiting).next_number()
+    }
+
+    /// Runs a write of the map itself, under the core's lock. Returns its result and its number.
+    pub(crate) fn without_echo<R>(&self, write: impl FnOnce() -> R) -> (R, u64) {
+        lock(&self.waiting).is_muted = true;
+        let result = write();
+        let mut waiting = lock(&self.waiting);
+        waiting.is_muted = false;
+        (result, waiting.next_number())
+    }
+
+    /// Takes changes again. Returns a number below all of theirs.
+    pub(crate) fn resume(&self) -> u64 {
+        let mut waiting = lock(&self.waiting);
+        waiting.has_lagged = false;
+        waiting.next_number()
+    }
+
+    /// Queues a page of the store, which thus has its place among the changes. Returns whether there is a store.
+    pub(crate) fn read_page(&self, driver: &Driver, first: u32) -> bool {
+        let Some(run) = driver.lifecycle.readable() else { return false };
+        run.give_way();
+        run.read(|core| self.push_page(core, first)).is_some()
+    }
+
+    fn push_page(&self, core: &Core, first: u32) {
+        let (page, next) = core.as_store().packed_page(&self.of, first);
+        let mut waiting = lock(&self.waiting);
+        for batch in page {
+            waiting.push(MapInput::Changes(Arc::new(batch)));
+        }
+        waiting.push(MapInput::PageEnd(next));
+    }
+
+    fn push_changes(&self, batch: &Arc<MapBatch>, stored: TypeSize) {
+        let stored = stored.bytes + (stored.records + stored.tombstones) * RECORD_OVERHEAD;
+        let mut waiting = lock(&self.waiting);
+        if waiting.has_lagged {
+            return;
+        }
+        if waiting.size > ROOM_MIN + 2 * stored {
+            waiting.push(MapInput::Lagged);
+        } else {
+            waiting.push(MapInput::Changes(Arc::clone(batch)));
+        }
+    }
+}
+
+impl MapQueues {
+    /// Adds a queue, which begins with `Lagged`.
+    pub(crate) fn add(&self, of: StateType, reader: Weak<dyn MapReader>) -> Arc<MapQueue> {
+        let mut waiting = WaitingInputs::default();
+        waiting.push(MapInput::Lagged);
+        let queue = Arc::new(MapQueue { of, reader, waiting: Mutex::new(waiting) });
+        write(&self.0).push(Arc::clone(&queue));
+        queue
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(in crate::driver) fn unreadable(&self) -> Vec<(StateType, usize)> {
+        let count = |queue: &Arc<MapQueue>| Some((queue.of.clone(), queue.reader.upgrade()?.unreadable()));
+        read(&self.0).iter().filter_map(count).collect()
+    }
+
+    pub(super) fn follow(&self, of: &StateType) -> bool {
+        read(&self.0).iter().any(|queue| queue.of == *of && !lock(&queue.waiting).is_muted)
+    }
+
+    /// Queues a batch, and returns the maps that must be told once the core is unlocked.
+    pub(in crate::driver) fn publish(&self, core: &Core, batch: MapBatch) -> Vec<Arc<dyn MapReader>> {
+        let batch = Arc::new(batch);
+        let mut readers = Vec::new();
+        for queue in read(&self.0).iter().filter(|queue| queue.of == *batch.records.state_type()) {
+            queue.push_changes(&batch, core.as_store().size_of(&queue.of));
+            readers.extend(queue.reader.upgrade());
+        }
+        readers
+    }
+
+    /// Passes on the news for tables that concerns maps too.
+    pub(super) fn notify(&self, news: &TableInput) {
+        self.push_to_each(|of| match news {
+            TableInput::Reset if of.is_per_node() => Some(MapInput::Members),
+            TableInput::Synced => Some(MapInput::Synced),
+            TableInput::Mark(mark) => Some(MapInput::Mark(mark.clone())),
+            _ => None,
+        });
+    }
+
+    pub(in crate::driver) fn note_members(&self) {
+        self.push_to_each(|of| of.is_per_node().then_some(MapInput::Members));
+    }
+
+    pub(in crate::driver) fn note_new_store(&self) {
+        self.push_to_each(|_| Some(MapInput::NewStore));
+    }
+
+    fn push_to_each(&self, input_for: impl Fn(&StateType) -> Option<MapInput>) {
+        for queue in read(&self.0).iter() {
+            let Some(input) = input_for(&queue.of) else { continue };
+            lock(&queue.waiting).push(input);
+            if let Some(reader) = queue.reader.upgrade() {
+                reader.wake();
+            }
+        }
+    }
+}
+
+impl Driver {
+    pub(crate) fn map_queues(&self) -> &MapQueues {
+        &self.watchers.maps
+    }
+}

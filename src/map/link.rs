@@ -1,0 +1,145 @@
+//! Runs a *feed*: the background work that keeps a *follower*, a table or a node's maps, up to date with the store.
+//!
+//! A feed is a thread, so that its follower needs no runtime; it begins with the cluster's first `start`. In tests on
+//! paused time it is a task instead, because paused time would advance without waiting for a thread.
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::{future::poll_fn, ops::ControlFlow, thread::Thread, time::Duration};
+
+use tokio::{
+    runtime::Handle,
+    time::{Instant, timeout},
+};
+
+use crate::Error;
+use crate::driver::{Driver, Threads, core_clock};
+use crate::util::{clock, task::boxed};
+
+/// Time since the follower was made.
+pub(crate) type Moment = Duration;
+/// The longest sleep of a feed that nothing wakes, or the feed's end.
+pub(crate) type NextTurn = ControlFlow<(), Option<Duration>>;
+type FeedWork = dyn FnMut(&mut Context<'_>) -> NextTurn + Send;
+
+/// A follower's connection to its node and its feed. It keeps neither alive.
+pub(crate) struct FeedLink {
+    driver: Weak<Driver>,
+    threads: Arc<Threads>,
+    begun: Instant,
+    /// The runtime whose paused time is the cluster's, in a test.
+    paused: Option<Handle>,
+    waker: OnceLock<Waker>,
+    /// The feed's number, if it had to wait for its thread.
+    job: OnceLock<u64>,
+    is_closed: AtomicBool,
+}
+
+impl FeedLink {
+    pub(crate) fn new(driver: &Arc<Driver>) -> Self {
+        Self {
+            driver: Arc::downgrade(driver),
+            threads: Arc::clone(driver.threads()),
+            begun: clock::monotonic(),
+            paused: core_clock::paused(),
+            waker: OnceLock::new(),
+            job: OnceLock::new(),
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn driver(&self) -> Option<Arc<Driver>> {
+        self.driver.upgrade()
+    }
+
+    pub(crate) fn now(&self) -> Moment {
+        // A subscriber's thread has no runtime, and would read a clock that is not paused.
+        let _clock = self.paused.as_ref().map(Handle::enter);
+        self.moment_of(clock::monotonic())
+    }
+
+    pub(crate) fn moment_of(&self, instant: Instant) -> Moment {
+        instant.saturating_duration_since(self.begun)
+    }
+
+    /// Whether the cluster's first `start` has given the feed its thread.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.threads.have_begun()
+    }
+
+    /// Calls `work` in the background whenever it is due, until it breaks. A new thread calls `on_thread` first.
+    pub(crate) fn spawn(
+        &self,
+        name: &'static str,
+        on_thread: impl FnOnce() + Send + 'static,
+        work: Box<FeedWork>,
+    ) -> Result<(), Error> {
+        if let Some(runtime) = &self.paused {
+            drop(runtime.spawn(boxed(serve_as_task(work))));
+            return Ok(());
+        }
+        let spawned = self.threads.run(name, move || {
+            on_thread();
+            serve(work);
+        });
+        if let Some(job) = spawned.map_err(|source| Error::NoThread { source })? {
+            self.job.get_or_init(|| job);
+        }
+        Ok(())
+    }
+
+    /// Keeps the feed's waker, which is the same each time. The feed calls this before it looks for work.
+    pub(crate) fn set_waker(&self, cx: &Context<'_>) {
+        self.waker.get_or_init(|| cx.waker().clone());
+    }
+
+    /// Has the feed ask the follower for its work and its next timeout again.
+    pub(crate) fn wake(&self) {
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
+    }
+
+    /// Ends the feed after its current turn.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, SeqCst);
+        self.wake();
+        self.threads.forget(self.job.get().copied());
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(SeqCst)
+    }
+}
+
+fn serve(mut work: Box<FeedWork>) {
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let mut cx = Context::from_waker(&waker);
+    while let ControlFlow::Continue(rest) = work(&mut cx) {
+        match rest {
+            Some(rest) => std::thread::park_timeout(rest),
+            None => std::thread::park(),
+        }
+    }
+}
+
+async fn serve_as_task(mut work: Box<FeedWork>) {
+    while let ControlFlow::Continue(rest) = poll_fn(|cx| Poll::Ready(work(cx))).await {
+        // The future is pending once. The task is polled again only after it was woken.
+        let mut sleeps = Some(Poll::Pending);
+        let woken = poll_fn(|_| sleeps.take().unwrap_or(Poll::Ready(())));
+        match rest {
+            Some(rest) => _ = timeout(rest, woken).await,
+            None => woken.await,
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

@@ -1,0 +1,221 @@
+//! The rows of a map by key. A change briefly locks one of many shards, so readers never wait for a writer's other work.
+
+use std::sync::{Arc, RwLock};
+use std::{any::Any, collections::BTreeMap, num::NonZeroU64};
+
+use hashbrown::HashTable;
+use smol_str::SmolStr;
+
+use super::sharded::{Sharded, shard_number};
+use crate::util::sync::{read, write};
+
+/// The state of one record in a map.
+pub(super) struct MapRow<V: ?Sized> {
+    /// The number of the change that has made it. The higher number wins.
+    pub(super) number: u64,
+    /// Identifies the write, so that reading it again is no change. `None` for a removal.
+    pub(super) hash: Option<NonZeroU64>,
+    /// `None` also if the value does not decode.
+    pub(super) value: Option<Arc<V>>,
+}
+
+/// The way by which a change has reached a map.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RowSource {
+    Queue,
+    /// The program's write overtakes the queue, so a removal leaves an empty row until the queue has passed it.
+    Program,
+}
+
+impl<V: ?Sized> MapRow<V> {
+    pub(super) fn empty(number: u64) -> Self {
+        Self { number, hash: None, value: None }
+    }
+
+    pub(super) fn is_unreadable(&self) -> bool {
+        self.hash.is_some() && self.value.is_none()
+    }
+
+    /// Swaps this row with a later one that differs, and returns whether it did.
+    pub(super) fn swap_if_later(&mut self, other: &mut Self, source: RowSource) -> bool {
+        if other.number < self.number {
+            return false;
+        }
+        let is_repeated = self.value.is_some()
+            && other.hash.is_some()
+            && self.hash == other.hash
+            && source == RowSource::Queue;
+        if is_repeated {
+            self.number = other.number;
+        } else {
+            std::mem::swap(self, other);
+        }
+        !is_repeated
+    }
+
+    /// Whether the change leaves a row.
+    pub(super) fn stays(&self, source: RowSource) -> bool {
+        self.hash.is_some() || source == RowSource::Program
+    }
+}
+
+impl MapRow<dyn Any + Send + Sync> {
+    pub(super) fn typed<T: Send + Sync + 'static>(self) -> MapRow<T> {
+        let value = self.value.map(|value| value.downcast().expect("the same map has decoded it"));
+        MapRow { number: self.number, hash: self.hash, value }
+    }
+}
+
+pub(super) struct Rows<V>(Sharded<RwLock<RowShard<V>>>);
+
+/// A row has two parts, so that only the smaller one has the gaps of a hash table. That grows without hashing a key again.
+struct RowShard<V> {
+    index: HashTable<IndexedValue<V>>,
+    heads: Vec<RowHead>,
+    /// Invariant: the number of rows that have a value.
+    shown: usize,
+}
+
+struct IndexedValue<V> {
+    /// The lower half of the key's hash.
+    half: u32,
+    /// The place of the row's head.
+    place: u32,
+    value: Option<Arc<V>>,
+}
+
+struct RowHead {
+    key: SmolStr,
+    number: u64,
+    hash: Option<NonZeroU64>,
+}
+
+impl<V> Default for Rows<V> {
+    fn default() -> Self {
+        Self(Sharded::default())
+    }
+}
+
+impl<V> Default for RowShard<V> {
+    fn default() -> Self {
+        Self { index: HashTable::new(), heads: Vec::new(), shown: 0 }
+    }
+}
+
+impl<V> Rows<V> {
+    #[inline]
+    pub(super) fn get(&self, key: &str) -> Option<Arc<V>> {
+        let (hash, shard) = self.0.place(key);
+        read(shard).value(hash, key).cloned()
+    }
+
+    pub(super) fn contains_key(&self, key: &str) -> bool {
+        let (hash, shard) = self.0.place(key);
+        read(shard).value(hash, key).is_some()
+    }
+
+    /// Like `MapRow::swap_if_later`, for the row of a key.
+    pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
+        let (hash, shard) = self.0.place(key);
+        let shard = &mut *write(shard);
+        let stays = row.stays(source);
+        let (head, indexed) = shard.find_or_add(hash, key);
+        let place = indexed.place as usize;
+        let mut stored = MapRow { number: head.number, hash: head.hash, value: indexed.value.take() };
+        let is_swapped = stored.swap_if_later(row, source);
+        let is_shown = stored.value.is_some();
+        head.number = stored.number;
+        head.hash = stored.hash;
+        indexed.value = stored.value;
+        if !is_swapped {
+            return false;
+        }
+        shard.shown += usize::from(is_shown);
+        shard.shown -= usize::from(row.value.is_some());
+        if !stays {
+            shard.remove(place, |key| self.0.place(key).0);
+        }
+        true
+    }
+
+    pub(super) fn all(&self) -> BTreeMap<String, Arc<V>> {
+        let mut all = BTreeMap::new();
+        for shard in self.0.all() {
+            // Sorted after the lock: a writer that waits for it holds up the readers.
+            let rows = read(shard).copy();
+            all.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
+        }
+        all
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.all().iter().map(|shard| read(shard).shown).sum()
+    }
+
+    pub(super) fn shard_of(&self, key: &str) -> usize {
+        shard_number(self.0.place(key).0)
+    }
+
+    /// The keys of a shard's rows whose numbers are below a limit.
+    pub(super) fn keys_in(&self, shard: usize, below: u64) -> Vec<SmolStr> {
+        let shard = read(&self.0.all()[shard]);
+        shard.heads.iter().filter(|head| head.number < below).map(|head| head.key.clone()).collect()
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "half a hash is meant, and no shard has 2^32 rows")]
+impl<V> RowShard<V> {
+    #[inline]
+    fn value(&self, hash: u64, key: &str) -> Option<&Arc<V>> {
+        let has_key = |indexed: &IndexedValue<V>| {
+            // Fetches the value beside the key, so that the two misses of the cache overlap.
+            std::hint::black_box(indexed.value.as_ref().map(Arc::strong_count));
+            self.heads[indexed.place as usize].key.as_str() == key
+        };
+        self.index.find(doubled(hash as u32), has_key)?.value.as_ref()
+    }
+
+    fn copy(&self) -> Vec<(SmolStr, Arc<V>)> {
+        let key_at = |place: u32| self.heads[place as usize].key.clone();
+        self.index.iter().filter_map(|it| Some((key_at(it.place), it.value.clone()?))).collect()
+    }
+
+    /// The parts of a key's row, which is empty if it is new.
+    fn find_or_add(&mut self, hash: u64, key: &str) -> (&mut RowHead, &mut IndexedValue<V>) {
+        let half = hash as u32;
+        let has_key =
+            |it: &IndexedValue<V>| it.half == half && self.heads[it.place as usize].key.as_str() == key;
+        let entry = self.index.entry(doubled(half), has_key, |it| doubled(it.half));
+        let indexed =
+            entry.or_insert(IndexedValue { half, place: self.heads.len() as u32, value: None }).into_mut();
+        if indexed.place as usize == self.heads.len() {
+            self.heads.push(RowHead { key: key.into(), number: 0, hash: None });
+        }
+        (&mut self.heads[indexed.place as usize], indexed)
+    }
+
+    /// Removes a row, and moves the last head into its place.
+    fn remove(&mut self, place: usize, hash_of: impl Fn(&str) -> u64) {
+        let hash_of = |head: &RowHead| doubled(hash_of(&head.key) as u32);
+        let removed = self.heads.swap_remove(place);
+        let len = self.heads.len();
+        if let Ok(entry) = self.index.find_entry(hash_of(&removed), |it| it.place as usize == place) {
+            entry.remove();
+        }
+        if let Some(moved) = self.heads.get(place)
+            && let Some(indexed) = self.index.find_mut(hash_of(moved), |it| it.place as usize == len)
+        {
+            indexed.place = place as u32;
+        }
+        if len < self.heads.capacity() / 8 {
+            self.heads.shrink_to(2 * len);
+            self.index.shrink_to(2 * len, |it| doubled(it.half));
+        }
+    }
+}
+
+/// A hash table uses both the highest and the lowest bits of a hash.
+#[inline]
+fn doubled(half: u32) -> u64 {
+    u64::from(half) << 32 | u64::from(half)
+}

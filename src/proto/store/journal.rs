@@ -1,0 +1,75 @@
+//! Packs every change of the types that maps follow, in the order of the changes.
+
+use std::{collections::VecDeque, time::UNIX_EPOCH};
+
+use super::{Delivery, PAGE, Store};
+use crate::{NodeId, StateType};
+
+/// The bytes at which a batch or a page is full. The core's lock is held while a page is copied.
+const FULL: usize = 256 * 1024;
+
+/// Changes of one type, source and epoch.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct MapBatch {
+    pub(crate) records: Delivery,
+    pub(crate) epoch: u64,
+}
+
+/// The batches that the host has not taken yet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MapJournal(VecDeque<MapBatch>);
+
+impl MapJournal {
+    /// Notes the present value of a key, or with `None` that it has none.
+    pub(super) fn note(
+        &mut self,
+        of: &StateType,
+        (source, epoch): (&NodeId, u64),
+        key: &str,
+        version: u64,
+        value: Option<&[u8]>,
+    ) {
+        let continues = self.0.back().is_some_and(|last| {
+            let has_room = last.records.len() < PAGE as usize && last.records.bytes() < FULL;
+            has_room
+                && last.epoch == epoch
+                && last.records.source() == source
+                && last.records.state_type() == of
+        });
+        if !continues {
+            let records = Delivery::with_capacity(of.clone(), source.clone(), 1);
+            self.0.push_back(MapBatch { records, epoch });
+        }
+        let last = self.0.back_mut().expect("a batch was continued or added");
+        last.records.add(key, value.unwrap_or_default(), version, UNIX_EPOCH, value.is_none()); // a map shows no time
+    }
+}
+
+impl Store {
+    pub(crate) fn poll_journal(&mut self) -> Option<MapBatch> {
+        self.journal.0.pop_front()
+    }
+
+    /// Notes a record that has gone without a tombstone.
+    pub(crate) fn note_dropped(&mut self, of: &StateType, writer: (&NodeId, u64), key: &str) {
+        if self.listeners.interest_in(of).map {
+            self.journal.note(of, writer, key, 0, None);
+        }
+    }
+
+    /// A page of live records, and the start of the next.
+    pub(crate) fn packed_page(&self, of: &StateType, first: u32) -> (VecDeque<MapBatch>, Option<u32>) {
+        let mut page = MapJournal::default();
+        let mut bytes = 0;
+        for (number, held) in self.tables.get(of).into_iter().flat_map(|table| table.from(first)) {
+            if number - first >= PAGE || bytes >= FULL {
+                return (page.0, Some(number));
+            }
+            if !held.is_deleted() {
+                bytes += held.size();
+                page.note(of, (held.source(), held.epoch()), held.key(), held.version(), Some(held.value()));
+            }
+        }
+        (page.0, None)
+    }
+}
