@@ -13,7 +13,7 @@ Runs the same work on phalanx and on what its users would pick instead, in turn.
 
   --quick             one round of what matters most
   --table             only the cases of the published table, as with --quick, in about twelve minutes a round
-  --systems A,B       of: phalanx, phalanx-map, phalanx-provider, bare-quinn, iroh-gossip, phalanx-agent, nats, serf,
+  --systems A,B       of: phalanx, phalanx-watch, phalanx-provider, bare-quinn, iroh-gossip, phalanx-agent, nats, serf,
                       chitchat, memberlist, memberlist-quic, foca; the last four also with -aligned: with the settings
                       of phalanx, not their own. Default: all
   --work A,B          of: start, update, zones, idle, crash, freeze, overload, join, repair, rate. Default: all

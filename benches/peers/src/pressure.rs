@@ -11,7 +11,7 @@ use crate::{
     Failure,
     fleet::{Fleet, Shape},
     machine,
-    systems::{Node, Reporting, System},
+    systems::{Node, Product, Reporting, System},
     works::rate::NODES,
 };
 
@@ -39,7 +39,8 @@ struct Seen {
 pub fn run(sustained: u64) -> Result<(), Failure> {
     let shape =
         Shape { nodes: NODES, children: 0, at_once: false, quiet: false, reporting: Reporting::Counts };
-    let fleet = Fleet::formed(System::ALL[0], shape)?;
+    // A map would merge the changes of a key, and so hide the lag.
+    let fleet = Fleet::formed(System { product: Product::PhalanxProvider, aligned: false }, shape)?;
     fleet.rest(Duration::from_secs(5));
     let written = AtomicU64::new(0);
     let publisher = &*fleet.nodes[0];

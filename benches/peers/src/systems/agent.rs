@@ -38,8 +38,9 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     let mut reader = tokio::net::UnixStream::connect(&socket).await?;
     reader.write_all(line(&json!({ "command": "watch", "state_type": "updates" })).as_bytes()).await?;
     tokio::spawn(read_lines(reader, move |line| {
-        if let Some((_, from_key)) = line.split_once(r#""key":""#) {
-            observer.message(from_key.as_bytes());
+        let field = |head| line.split_once(head)?.1.split('"').next();
+        if let Some((key, value)) = field(r#""key":""#).zip(field(r#""value":""#)) {
+            observer.store(key, value.into());
         }
     }));
     Ok(Box::new(ServerNode {

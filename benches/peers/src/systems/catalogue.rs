@@ -8,8 +8,8 @@ use crate::work::Work;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Product {
     Phalanx,
-    /// `phalanx`, read through a map in place of a watch.
-    PhalanxMap,
+    /// `phalanx`, read through a watch in place of a map.
+    PhalanxWatch,
     /// `phalanx`, read through a provider.
     PhalanxProvider,
     PhalanxAgent,
@@ -35,7 +35,7 @@ impl System {
     /// profile.
     pub const ALL: [Self; 16] = [
         Self { product: Product::Phalanx, aligned: true },
-        Self { product: Product::PhalanxMap, aligned: false },
+        Self { product: Product::PhalanxWatch, aligned: false },
         Self { product: Product::PhalanxProvider, aligned: false },
         Self { product: Product::BareQuinn, aligned: false },
         Self { product: Product::Iroh, aligned: false },
@@ -72,7 +72,7 @@ impl System {
     pub fn name(self) -> String {
         let product = match self.product {
             Product::Phalanx => return "phalanx".into(),
-            Product::PhalanxMap => "phalanx-map",
+            Product::PhalanxWatch => "phalanx-watch",
             Product::PhalanxProvider => "phalanx-provider",
             Product::PhalanxAgent => "phalanx-agent",
             Product::BareQuinn => "bare-quinn",
@@ -97,7 +97,7 @@ impl System {
             Product::Phalanx | Product::PhalanxAgent | Product::MemberlistQuic => {
                 "a certificate each, TLS 1.3"
             }
-            Product::PhalanxMap | Product::PhalanxProvider => "the same",
+            Product::PhalanxWatch | Product::PhalanxProvider => "the same",
             Product::Nats => "certificates, TLS 1.3",
             Product::Iroh => "a key each, TLS 1.3",
             Product::BareQuinn => "anybody, TLS 1.3",
@@ -110,7 +110,7 @@ impl System {
     pub fn is_measured_at(self, work: Work) -> bool {
         match self.product {
             Product::Phalanx => true,
-            Product::PhalanxMap | Product::PhalanxProvider | Product::BareQuinn => work == Work::Update,
+            Product::PhalanxWatch | Product::PhalanxProvider | Product::BareQuinn => work == Work::Update,
             Product::PhalanxAgent | Product::Iroh | Product::Nats => {
                 matches!(work, Work::Update | Work::Zones | Work::Idle | Work::Rate)
             }

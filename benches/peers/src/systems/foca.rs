@@ -139,7 +139,7 @@ impl BroadcastHandler<Member> for Program {
         let Some(key) = data.first_chunk::<KEY_LEN>() else { return Ok(None) };
         let is_new = self.known.insert(*key);
         if is_new && sender.is_some() {
-            self.observer.update(&String::from_utf8_lossy(key));
+            self.observer.message(data);
         }
         Ok(is_new.then_some(Distinct))
     }

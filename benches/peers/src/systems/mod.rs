@@ -14,11 +14,12 @@ mod serf;
 mod server;
 
 use std::{
+    collections::HashMap,
     net::{Ipv4Addr, SocketAddr},
     ops::Range,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
         mpsc::Sender,
     },
@@ -137,12 +138,20 @@ pub struct Observer {
     by: usize,
     reporting: Reporting,
     received: Arc<AtomicU64>,
+    /// The program's map, for a system that keeps none.
+    entries: Arc<Mutex<HashMap<String, String>>>,
     observations: Sender<Observation>,
 }
 
 impl Observer {
     pub fn new(setup: &Setup, observations: Sender<Observation>) -> Self {
-        Self { by: setup.number, reporting: setup.reporting, received: Arc::default(), observations }
+        Self {
+            by: setup.number,
+            reporting: setup.reporting,
+            received: Arc::default(),
+            entries: Arc::default(),
+            observations,
+        }
     }
 
     pub fn update(&self, key: &str) {
@@ -157,10 +166,19 @@ impl Observer {
         }
     }
 
-    /// Notes the update whose key begins a message.
+    /// Puts an update into the program's map, and notes it.
+    pub fn store(&self, key: &str, value: String) {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).insert(key.into(), value);
+        self.update(key);
+    }
+
+    /// Stores the update in a message: a key, and then its value. A line of a server's own protocol is skipped.
     pub fn message(&self, message: &[u8]) {
-        if let Some(Ok(key)) = message.get(..KEY_LEN).map(str::from_utf8) {
-            self.update(key);
+        if let Ok(text) = str::from_utf8(message)
+            && let Some((key, value)) = text.split_at_checked(KEY_LEN)
+            && key.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
+            self.store(key, value.into());
         }
     }
 
@@ -210,7 +228,7 @@ pub fn value(update: u64, changed: u64) -> String {
 /// Makes what the nodes of a cluster prove themselves with.
 pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure> {
     match system.product {
-        Product::Phalanx | Product::PhalanxMap | Product::PhalanxProvider | Product::PhalanxAgent => {
+        Product::Phalanx | Product::PhalanxWatch | Product::PhalanxProvider | Product::PhalanxAgent => {
             phalanx::prepare(home, nodes)
         }
         Product::BareQuinn => bare_quinn::prepare(home),
@@ -223,7 +241,7 @@ pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure>
 /// Starts a node. A library's runs on the present runtime.
 pub async fn start(setup: Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     match setup.system.product {
-        Product::Phalanx | Product::PhalanxMap | Product::PhalanxProvider => {
+        Product::Phalanx | Product::PhalanxWatch | Product::PhalanxProvider => {
             phalanx::start(&setup, observer).await
         }
         Product::PhalanxAgent => agent::start(&setup, observer).await,

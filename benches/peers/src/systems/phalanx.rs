@@ -4,10 +4,9 @@ use std::{fs, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use phalanx::{
-    Applied, Authority, Cluster, Config, Map, NodeId, StateChange, StateProvider, StateStream, StateType,
-    SyncableState, Value,
+    Applied, Authority, Cluster, Config, Error, Map, NodeId, StateChange, StateProvider, StateStream,
+    StateType, SyncableState,
 };
-use tokio::runtime::Handle;
 
 use super::{Node, Observer, Product, Reporting, Setup, key, name, value};
 use crate::Failure;
@@ -15,9 +14,8 @@ use crate::Failure;
 const OF: &str = "updates";
 /// The longest interval there is.
 const DAY: Duration = Duration::from_hours(24);
-/// As many records as one call is given.
-const BATCH: usize = 10_000;
-const LIMIT: Duration = Duration::from_mins(2);
+/// The pause of a writer whose node has too much unsent.
+const RETRY: Duration = Duration::from_millis(1);
 
 pub(super) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     let authority = Authority::generate("peers")?;
@@ -46,22 +44,23 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         config.push_pull_interval = Duration::from_secs(1);
     }
     let cluster = Cluster::new(config)?;
+    let map = (setup.system.product == Product::Phalanx).then(|| cluster.map(OF)).transpose()?;
     if setup.reporting != Reporting::Off {
         listen(&cluster, setup, observer)?;
     }
     cluster.start().await?;
-    Ok(Box::new(Started { cluster, runtime: Handle::current() }))
+    Ok(Box::new(Started { cluster, map }))
 }
 
-/// Passes updates and deaths to `observer`. Timed updates are read by a task, as those of `iroh-gossip` are.
+/// Passes updates and deaths to `observer`. Updates are read by a task, as those of `iroh-gossip` are.
 fn listen(cluster: &Cluster, setup: &Setup, observer: Observer) -> Result<(), Failure> {
     let product = setup.system.product;
-    if product == Product::PhalanxProvider || setup.reporting == Reporting::Counts {
+    if product == Product::PhalanxProvider {
         cluster.register_provider(Arc::new(Listener { of: OF, observer }))?;
         return Ok(());
     }
     cluster.register_provider(Arc::new(Listener { of: "unwritten", observer: observer.clone() }))?; // for the deaths
-    if product == Product::PhalanxMap {
+    if product == Product::Phalanx {
         tokio::spawn(read_map(cluster.map(OF)?, observer));
     } else {
         tokio::spawn(read_watch(cluster.watch(&OF.into()), observer));
@@ -79,29 +78,23 @@ async fn read_map(map: Map<String>, observer: Observer) {
 async fn read_watch(mut changes: StateStream, observer: Observer) {
     while let Some(change) = changes.next().await {
         if let StateChange::Put { new, .. } = change {
-            observer.update(&new.key);
+            observer.store(&new.key, new.value.decode().expect("every value is a text"));
         }
     }
 }
 
 struct Started {
     cluster: Cluster,
-    runtime: Handle,
+    /// `None` for the columns that use the untyped store.
+    map: Option<Map<String>>,
 }
 
 impl Started {
-    fn put(&self, updates: Range<u64>, changed: u64) -> Result<(), Failure> {
-        let id = self.cluster.node_id();
-        let record = |update| {
-            let value = Value::encode(&value(update, changed))?;
-            Ok(SyncableState::new(OF, key(update), value, self.cluster.next_version(), id.clone()))
-        };
-        for first in updates.clone().step_by(BATCH) {
-            let batch = first..updates.end.min(first + BATCH as u64);
-            let records = batch.map(record).collect::<Result<Vec<_>, phalanx::Error>>()?;
-            self.runtime.block_on(self.cluster.broadcast_many_flushed(records, LIMIT))?;
+    fn put(&self, update: u64, changed: u64) -> Result<(), Error> {
+        match &self.map {
+            Some(map) => map.insert(&key(update), &value(update, changed)),
+            None => self.cluster.broadcast(OF, key(update), &value(update, changed)).map(drop),
         }
-        Ok(())
     }
 }
 
@@ -111,21 +104,20 @@ impl Node for Started {
     }
 
     fn write(&self, updates: Range<u64>) {
-        let done = if updates.end - updates.start == 1 {
-            let (key, value) = (key(updates.start), value(updates.start, 0));
-            self.cluster.broadcast(OF, key, &value).map(drop).map_err(Into::into)
-        } else {
-            self.put(updates, 0)
-        };
-        done.expect("a running node takes updates");
+        self.load(updates, 0);
     }
 
     fn load(&self, updates: Range<u64>, changed: u64) {
-        self.put(updates, changed).expect("a running node takes updates");
+        for update in updates {
+            while let Err(error) = self.put(update, changed) {
+                assert!(matches!(error, Error::Overloaded { .. }), "{error}");
+                std::thread::park_timeout(RETRY);
+            }
+        }
     }
 
     fn holds(&self) -> usize {
-        usize::try_from(self.cluster.stats().gossip.counters.records_held).unwrap_or(usize::MAX)
+        self.map.as_ref().map_or(0, Map::len)
     }
 }
 
@@ -146,7 +138,7 @@ impl StateProvider for Listener {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for record in &states {
-            self.observer.update(&record.key);
+            self.observer.store(&record.key, record.value.decode().expect("every value is a text"));
         }
         Applied { applied: states.len(), ..Applied::default() }
     }

@@ -47,7 +47,7 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     std::thread::spawn(move || {
         while let Ok(event) = news.head().and_then(|()| news.body::<Event>()) {
             match event.kind.as_str() {
-                "user" => observer.update(&event.name),
+                "user" => observer.store(&event.name, event.payload.unwrap_or_default()),
                 "member-failed" => event.members.iter().for_each(|member| observer.death(&member.name)),
                 _ => {}
             }
@@ -184,6 +184,7 @@ struct Event {
     kind: String,
     #[serde(default)]
     name: String,
+    payload: Option<String>,
     #[serde(default)]
     members: Vec<Member>,
 }

@@ -28,7 +28,7 @@ const VALUE_LEN: usize = 32;
 /// Key, version, value.
 const ENTRY_LEN: usize = KEY_LEN + size_of::<u64>() + VALUE_LEN;
 
-type Held = HashMap<[u8; KEY_LEN], (u64, [u8; VALUE_LEN])>;
+type Held = HashMap<String, (u64, String)>;
 
 pub(super) struct Table {
     observer: Observer,
@@ -83,11 +83,11 @@ fn entry(key: &str, version: u64, value: &str) -> Bytes {
 fn take(held: &mut Held, entry: &[u8]) -> bool {
     let Some((key, rest)) = entry.split_first_chunk::<KEY_LEN>() else { return false };
     let Some((version, rest)) = rest.split_first_chunk() else { return false };
-    let Ok(value) = rest.try_into() else { return false };
+    let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(rest)) else { return false };
     let version = u64::from_be_bytes(*version);
     let is_new = held.get(key).is_none_or(|(held, _)| *held < version);
     if is_new {
-        held.insert(*key, (version, value));
+        held.insert(key.into(), (version, value.into()));
     }
     is_new
 }
@@ -111,9 +111,9 @@ impl NodeDelegate for Table {
         let held = self.held();
         let mut state = BytesMut::with_capacity(held.len() * ENTRY_LEN);
         for (key, (version, value)) in held.iter() {
-            state.put_slice(key);
+            state.put_slice(key.as_bytes());
             state.put_u64(*version);
-            state.put_slice(value);
+            state.put_slice(value.as_bytes());
         }
         state.freeze()
     }
