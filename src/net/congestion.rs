@@ -13,6 +13,9 @@ use crate::{net::path::AckHistory, util::clock};
 
 /// A connection is idle once it has neither filled its window nor lost a packet for this many pauses.
 const IDLE_PAUSES: u32 = 2;
+/// A packet with a longer round trip does not widen the window. The queue of a thin link can hold most of a minute without
+/// any loss, and pings would wait in it until nodes are suspected.
+const GROWS_UP_TO: Duration = Duration::from_millis(1_500);
 /// The shortest pause after which one packet may exceed the window.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
@@ -77,7 +80,7 @@ impl Controller for Congestion {
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        self.cubic.on_ack(now, sent, bytes, app_limited || now > sent + GROWS_UP_TO, rtt);
         self.history.note_ack(now, sent, bytes);
     }
 

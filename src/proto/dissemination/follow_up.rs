@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Handoff, Spreader};
 use crate::NodeId;
-use crate::proto::{Context, Io, Member, Timer};
+use crate::proto::{Context, Io, Timer};
 use crate::wire::Span;
 
 /// The bytes per millisecond, 2 Mbit/s, below which another path may well be faster.
@@ -17,9 +17,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The round trips in which QUIC's slow start sends the largest value.
 const SLOW_START: u32 = 5;
 
-/// Gives a zone the time to acknowledge its first long batch.
-pub(super) fn plan(cx: &mut Context, relay: &NodeId, span: &Span) {
-    let rtt = cx.members.get(relay).and_then(Member::rtt).map_or(Duration::ZERO, |rtt| rtt.smooth);
+/// Gives a zone the time to acknowledge its first long batch. The least round trip counts: a slow relay's includes its queue.
+pub(super) fn plan(cx: &mut Context, span: &Span) {
+    let relays = cx.members.others().filter(|(_, member)| member.can_relay() && member.is_within(span));
+    let rtt = relays.filter_map(|(_, member)| Some(member.rtt()?.smooth)).min().unwrap_or_default();
     let wait = PAUSE_MAX.max(rtt.min(PAUSE_MAX) * (SLOW_START + 1));
     cx.io.timers.set(Timer::FollowUp(span.zone.clone()), cx.now.time + wait);
 }

@@ -187,7 +187,7 @@ impl Spreader {
         // New batches must not put off the follow-up of overdue ones.
         let is_awaited = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
         if span.zone != *cx.members.my_zone() && !is_awaited {
-            follow_up::plan(cx, relay, span);
+            follow_up::plan(cx, span);
         }
         if self.streams.backlog(relay) > loss_detection::LARGE {
             self.announce_transit(cx, span); // a push-pull may be about to send it all again

@@ -90,6 +90,7 @@ mod slow {
         let has_arrived = bed.run_until(secs(45), Bed::has_all_writes).await;
         bed.run(secs(20)).await;
         assert_eq!(bed.deaths, []);
+        assert!(bed.suspicions <= 10, "{} suspicions", bed.suspicions);
         let percent = percent_carried(&bed, &before);
         assert!(has_arrived && percent <= 130, "{percent} %");
     }
