@@ -518,11 +518,17 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     }
     until("the map has both", || sessions.len() == 2).await;
     program.wait_synced(LIMIT).await.unwrap();
+    let follows_wall_clock = program.get(&"sessions".into(), "alice").unwrap().version > 1 << 32;
     program.stop().await.unwrap();
-    assert_eq!(
-        agent.connect().ask(&json!({ "command": "remove", "state_type": "sessions", "key": "alice" }))["ok"],
-        true
-    );
+    if follows_wall_clock {
+        let removal = json!({ "command": "remove", "state_type": "sessions", "key": "alice" });
+        assert_eq!(agent.connect().ask(&removal)["ok"], true);
+    } else {
+        // The first release only counts its versions, so it can carry such a removal, but not make one.
+        let remover = program_beside(&desk, &agent, "remover").await;
+        remover.map::<String>("sessions").unwrap().remove_confirmed("alice", LIMIT).await.unwrap();
+        remover.stop().await.unwrap();
+    }
     agent.signal("STOP"); // so the program has only its saved state
     program.start().await.unwrap();
     for user in ["alice", "bob"] {
