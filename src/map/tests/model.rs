@@ -210,7 +210,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
                 }
             }
             Step::Touch { ttl } => {
-                _ = programs[at].prices.touch(&first.to_string(), Duration::from_secs(ttl)).unwrap()
+                _ = programs[at].prices.touch(&first.to_string(), Duration::from_secs(ttl)).unwrap();
             }
             Step::WriteUnreadable => _ = node.broadcast("prices", first.to_string(), "text").unwrap(),
             Step::Read { items } => programs[at].read(items),

@@ -10,7 +10,8 @@ use super::{on_paused_time, real_nodes};
 use crate::testing::TestCluster;
 use crate::{Map, WriteOptions};
 
-const KEYS: u32 = 5_000;
+/// So many that a handshake more or less does not count.
+const KEYS: u32 = 15_000;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The allocations for writing the keys, and for a newcomer's sync.

@@ -557,6 +557,10 @@ async fn a_release_that_is_asked_to_widen_a_connection_answers_every_message() {
         assert_eq!(answer.unwrap_err().kind(), phalanx::ErrorKind::Refused);
     }
     let stats = || desk.json(&agent, &["stats"])["stats"].take();
-    until("it has refused the stream", || stats()["net"]["streams_refused"].as_u64() > Some(0)).await;
+    let version = run(&desk, &old, "--version", 0);
+    let cannot_widen = version.split_whitespace().any(|word| ["0.1.0", "0.1.1", "0.1.2"].contains(&word));
+    if cannot_widen {
+        until("it has refused the stream", || stats()["net"]["streams_refused"].as_u64() > Some(0)).await;
+    }
     assert_eq!(stats()["gossip"]["violations"], 0);
 }
