@@ -78,7 +78,7 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         self.shown.count_unreadable(stored.is_counted, is_counted);
         stored.is_counted = is_counted;
 
-        let value = stored.row.value.as_ref().filter(|_| is_visible);
+        let value = if is_visible { stored.row.value.as_ref() } else { None };
         let nodes = self.shown.rows().get(key).unwrap_or_else(|| Arc::clone(&self.nobody));
         if nodes.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
             return;

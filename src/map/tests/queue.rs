@@ -21,7 +21,7 @@ fn allocations(has_map: bool) -> [u64; 2] {
     let mut nodes = runtime.block_on(TestCluster::start(2)).unwrap();
     runtime.block_on(nodes[1].stop()).unwrap();
     let maps: Vec<Map<u32>> =
-        nodes.iter().filter(|_| has_map).map(|node| node.map("users").unwrap()).collect();
+        if has_map { nodes.iter().map(|node| node.map("users").unwrap()).collect() } else { Vec::new() };
     let writing = allocation_counter::measure(|| {
         for key in 0..KEYS {
             match maps.first() {
