@@ -229,7 +229,7 @@ pub mod for_command {
     #[cfg(feature = "agent")]
     pub use crate::{
         driver::discovery::srv::records as dns,
-        lb::{drain::log_standing_drains, fleet::Names},
+        lb::{drain::log_standing_drains, fleet::Names, table::changes::follow},
     };
 
     /// The metrics that the agent shares with programs.

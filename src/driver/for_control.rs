@@ -18,7 +18,7 @@ impl Driver {
         &self,
         callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>,
     ) -> Subscription {
-        self.subscribers.subscribe_without_records(callback)
+        self.subscribers.stream_without_records().follow(callback)
     }
 
     pub(crate) fn arrivals(&self) -> &ArrivalTimes {

@@ -1,6 +1,6 @@
 //! Attaches a table's logic to a cluster: passes it the changes of a feed, performs its writes and notifies subscribers.
 
-mod changes;
+pub(crate) mod changes;
 pub(super) mod feed;
 mod follower;
 mod logic;

@@ -15,7 +15,7 @@ use crate::{
         events::{EventDetail, EventRow},
         json::{moment, of_event},
     },
-    lb::{BackendView, Change, Fleet},
+    lb::{BackendView, Change, Fleet, table::changes::follow},
     util::{clock, cold::ColdSort as _, sync::lock},
 };
 
@@ -53,7 +53,7 @@ impl History {
     /// Also records changes of backend state.
     pub(in crate::control) fn follow(&mut self, fleet: &Fleet) {
         let kept = Arc::clone(&self.kept);
-        self.subscriptions.push(fleet.look_on(move |change: &Change<BackendView>| {
+        self.subscriptions.push(follow(fleet.look_at_changes(), move |change: &Change<BackendView>| {
             if let Change::Changed { old, new, .. } = change
                 && let Some(event) = event(old.as_deref(), new.as_deref())
             {

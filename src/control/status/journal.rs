@@ -29,7 +29,10 @@ use crate::{
         },
         server::connection::next,
     },
-    lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules, Order, backends::Author},
+    lb::{
+        Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules, Order, backends::Author,
+        table::changes::follow,
+    },
     types::built_in::BuiltIn,
     util::{clock, shown},
 };
@@ -298,12 +301,13 @@ impl Journal {
 
     pub(in crate::control) fn follow_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
         self.subscriptions
-            .push(fleet.backends().on_change(self.callback(cluster, OrderLine::of_changed_entry)));
-        self.subscriptions.push(fleet.drains().on_change(self.callback(cluster, OrderLine::of_drain)));
+            .push(follow(fleet.backends().changes(), self.callback(cluster, OrderLine::of_changed_entry)));
+        self.subscriptions
+            .push(follow(fleet.drains().changes(), self.callback(cluster, OrderLine::of_drain)));
     }
 
     pub(in crate::control) fn follow_rules(&mut self, cluster: &Cluster, rules: &LimitRules) {
-        self.subscriptions.push(rules.on_change(self.callback(cluster, OrderLine::of_changed_rule)));
+        self.subscriptions.push(follow(rules.changes(), self.callback(cluster, OrderLine::of_changed_rule)));
     }
 
     /// The callback looks the signer up at once, since the record may be replaced while its line waits for a note.

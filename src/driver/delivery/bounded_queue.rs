@@ -113,7 +113,7 @@ impl<T> BoundedQueue<T> {
             state.bulk = 0;
             std::mem::take(&mut state.items)
         };
-        self.arrived.notify_all();
+        self.close();
         drop(thrown); // user code may run in a drop: not under the lock
     }
 

@@ -1,8 +1,8 @@
-//! Routes direct messages to their channel's reader, and its replies back. Each handler has its own thread, runtime and
-//! bounded queue, so it cannot affect anything else.
+//! Routes direct messages to their channel's reader, and its replies back. Each handler of the program has its own thread,
+//! runtime and bounded queue, so it cannot affect anything else.
 
 use std::{
-    fmt,
+    fmt, io,
     pin::Pin,
     sync::{
         Arc, Mutex, RwLock, Weak,
@@ -34,7 +34,7 @@ use crate::{
         shown::one_line,
         small_map::SmallMap,
         sync::{discard, lock, read, write},
-        task::boxed,
+        task::{BoxedTask, boxed},
     },
     wire::{
         direct::{Head, Outcome},
@@ -62,7 +62,18 @@ impl Driver {
     }
 
     pub(crate) fn handle_channel(&self, name: &str, handler: Box<Handler>) -> Result<Subscription, Error> {
-        self.channels.handle(name, handler)
+        // Paused time would not wait for a thread.
+        let run = if core_clock::paused().is_some() { Threads::run_task } else { run_on_own_runtime };
+        self.channels.handle(name, handler, run)
+    }
+
+    /// Registers a quick handler of our own, which runs on the background thread.
+    pub(crate) fn handle_own_channel(
+        &self,
+        name: &str,
+        handler: Box<Handler>,
+    ) -> Result<Subscription, Error> {
+        self.channels.handle(name, handler, Threads::run_task)
     }
 
     /// Sends a request on one of the library's internal channels.
@@ -230,54 +241,28 @@ impl Channels {
         Ok(DirectMessages { messages, channels: Arc::downgrade(self), name: name.into(), id })
     }
 
-    /// Calls `handler` with each message of a channel, on its own thread.
-    fn handle(self: &Arc<Self>, name: &str, handler: Box<Handler>) -> Result<Subscription, Error> {
-        let system = |source| Error::System { action: "start a thread for a handler of messages", source };
+    /// Calls `handler` with each message of a channel, in a task that it passes to `run`.
+    fn handle(
+        self: &Arc<Self>,
+        name: &str,
+        handler: Box<Handler>,
+        run: fn(&Threads, BoxedTask) -> io::Result<Option<u64>>,
+    ) -> Result<Subscription, Error> {
         let messages = self.read(name)?;
         let id = messages.id;
-        let panics = Arc::clone(&self.panics);
         let (end, ended) = watch::channel(false);
-        let serve = serve(messages, handler.into(), ended, panics);
+        let serve = serve(messages, handler.into(), ended, Arc::clone(&self.panics));
+        let job = run(&self.threads, boxed(serve))
+            .map_err(|source| Error::System { action: "start a thread for a handler of messages", source })?;
         let channels = Arc::downgrade(self);
         let channel = name.to_owned();
-        let subscription = move |job| {
-            Subscription::new(id, move || {
-                if let Some(channels) = channels.upgrade() {
-                    channels.forget(&channel, id);
-                    channels.threads.forget(job);
-                }
-                end.send_replace(true);
-            })
-        };
-        // Paused time advances as soon as the test's runtime is idle, and would not wait for a thread.
-        if let Some(runtime) = core_clock::paused() {
-            runtime.spawn(boxed(serve));
-            return Ok(subscription(None));
-        }
-        let (built, result) = std::sync::mpsc::channel();
-        // Built on the new thread: if spawning failed, the runtime would be dropped inside the caller's, which panics.
-        let work = move || match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                drop(built);
-                runtime.block_on(serve);
+        Ok(Subscription::new(id, move || {
+            if let Some(channels) = channels.upgrade() {
+                channels.forget(&channel, id);
+                channels.threads.forget(job);
             }
-            Err(error) => {
-                tracing::warn!(
-                    target: "phalanx::driver::direct",
-                    error = %OneLine(&error),
-                    advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
-                    "no runtime for a message handler; it is not called"
-                );
-                let _ = built.send(error); // awaited if the node has started
-            }
-        };
-        let job = self.threads.run("phalanx-messages", work).map_err(system)?;
-        if job.is_none()
-            && let Ok(error) = result.recv()
-        {
-            return Err(system(error));
-        }
-        Ok(subscription(job))
+            end.send_replace(true);
+        }))
     }
 
     pub(in crate::driver) fn panics(&self) -> u64 {
@@ -303,6 +288,33 @@ impl Channels {
     pub(in crate::driver) fn close(&self) {
         write(&self.readers).clear();
     }
+}
+
+fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u64>> {
+    let (built, result) = std::sync::mpsc::channel();
+    // Built on the new thread: if spawning failed, the runtime would be dropped inside the caller's, which panics.
+    let work = move || match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            drop(built);
+            runtime.block_on(task);
+        }
+        Err(error) => {
+            tracing::warn!(
+                target: "phalanx::driver::direct",
+                error = %OneLine(&error),
+                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                "no runtime for a message handler; it is not called"
+            );
+            let _ = built.send(error); // awaited if the node has started
+        }
+    };
+    let job = threads.run("phalanx-messages", work)?;
+    if job.is_none()
+        && let Ok(error) = result.recv()
+    {
+        return Err(error);
+    }
+    Ok(job)
 }
 
 fn refusal(outcome: Outcome) -> Reply {

@@ -1,4 +1,4 @@
-//! Delivers events to callbacks and streams. Each reader has a bounded queue, and each callback its
+//! Delivers events to callbacks and streams. Each reader has a bounded queue, and each callback of the program its
 //! own thread, so a slow or panicking reader affects no other.
 
 use std::{
@@ -67,12 +67,12 @@ impl<T> Subscribers<T> {
 
 enum Reader<T> {
     Callback(Arc<Subscriber<T>>),
-    Stream { queue: Arc<BoundedQueue<Arc<T>>>, wants: fn(&T) -> bool },
+    Stream { queue: Arc<BoundedQueue<Arc<T>>>, wants: fn(&T) -> bool, skips_records: bool },
 }
 
 impl<T> Reader<T> {
     fn skips_records(&self) -> bool {
-        matches!(self, Self::Callback(subscriber) if subscriber.skips_records)
+        matches!(self, Self::Stream { skips_records: true, .. })
     }
 
     fn queue(&self) -> &BoundedQueue<Arc<T>> {
@@ -87,7 +87,6 @@ struct Subscriber<T> {
     queue: BoundedQueue<Arc<T>>,
     callback: Box<Callback<T>>,
     has_thread: AtomicBool,
-    skips_records: bool,
 }
 
 impl<T: Publishable> Subscribers<T> {
@@ -109,7 +108,9 @@ impl<T: Publishable> Subscribers<T> {
                     subscriber.queue.push_as(rank, Arc::clone(&event));
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
                 }
-                Reader::Stream { queue, wants } if wants(&event) => queue.push_as(rank, Arc::clone(&event)),
+                Reader::Stream { queue, wants, .. } if wants(&event) => {
+                    queue.push_as(rank, Arc::clone(&event));
+                }
                 Reader::Stream { .. } => {}
             }
         }
@@ -130,29 +131,13 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     pub(crate) fn subscribe(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
-        self.add_callback(callback, false)
-    }
-
-    /// Subscribes to all items but the changes of records, which then wake no thread.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) fn subscribe_without_records(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
-        self.add_callback(callback, true)
-    }
-
-    fn add_callback(self: &Arc<Self>, callback: Box<Callback<T>>, skips_records: bool) -> Subscription {
         let subscriber = Arc::new(Subscriber {
-            skips_records,
             queue: BoundedQueue::with_capacity(self.capacity),
             callback,
             has_thread: AtomicBool::new(false),
         });
         if let Err(error) = self.start_thread(&subscriber) {
-            tracing::warn!(
-                target: "phalanx::driver::events",
-                error = %OneLine(&error),
-                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
-                "no thread for an event subscriber; its queue may overflow"
-            );
+            warn_of_missing_thread(&error);
         }
         let id = self.add(Reader::Callback(subscriber));
         let subscribers = Arc::clone(self);
@@ -160,14 +145,24 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     fn unsubscribe(&self, id: u64) {
-        if let Some(Reader::Callback(subscriber)) = self.remove(id) {
-            subscriber.queue.abandon();
+        if let Some(reader) = self.remove(id) {
+            reader.queue().abandon();
         }
     }
 
     pub(crate) fn stream(self: &Arc<Self>, wants: fn(&T) -> bool) -> Listening<T> {
+        self.add_stream(wants, false)
+    }
+
+    /// A stream of all items but the changes of records, which then need not be made.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn stream_without_records(self: &Arc<Self>) -> Listening<T> {
+        self.add_stream(|_| true, true)
+    }
+
+    fn add_stream(self: &Arc<Self>, wants: fn(&T) -> bool, skips_records: bool) -> Listening<T> {
         let queue = Arc::new(BoundedQueue::with_capacity(self.capacity));
-        let id = self.add(Reader::Stream { queue: Arc::clone(&queue), wants });
+        let id = self.add(Reader::Stream { queue: Arc::clone(&queue), wants, skips_records });
         Listening { subscribers: Arc::clone(self), queue, id }
     }
 
@@ -212,6 +207,15 @@ impl<T: Publishable> Subscribers<T> {
             Box::new(move || subscriber.serve(&panics))
         })
     }
+}
+
+fn warn_of_missing_thread(error: &io::Error) {
+    tracing::warn!(
+        target: "phalanx::driver::events",
+        error = %OneLine(error),
+        advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+        "no thread for an event subscriber; its queue may overflow"
+    );
 }
 
 impl<T: Publishable> Subscriber<T> {
@@ -276,6 +280,30 @@ pub(crate) struct Listening<T: Publishable> {
     subscribers: Arc<Subscribers<T>>,
     queue: Arc<BoundedQueue<Arc<T>>>,
     id: u64,
+}
+
+impl<T: Publishable> Listening<T> {
+    pub(crate) async fn recv(&mut self) -> Option<T> {
+        tokio::task::consume_budget().await;
+        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+
+    /// Calls a quick callback of our own with each item, on the background thread.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn follow(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
+        let subscribers = Arc::clone(&self.subscribers);
+        let id = self.id;
+        let started = subscribers.threads.run_task(Box::pin(async move {
+            while let Some(item) = self.recv().await {
+                guarded("a subscriber of events", || callback(&item));
+            }
+        }));
+        let job = started.inspect_err(warn_of_missing_thread).ok().flatten();
+        Subscription::new(id, move || {
+            subscribers.unsubscribe(id);
+            subscribers.threads.forget(job);
+        })
+    }
 }
 
 impl<T: Publishable> Stream for Listening<T> {

@@ -1,5 +1,8 @@
-//! Spawns the threads that run user code, but none before the first `start`: a daemon forks between its set-up and
-//! `start`, and a fork keeps only the calling thread.
+//! Spawns a node's threads, but none before the first `start`: a daemon forks between its set-up and `start`, and a fork
+//! keeps only the calling thread.
+//!
+//! Each callback of the program gets a thread. The library's own tasks share the *background thread*, where busy workers of
+//! the program cannot delay them. That thread ends with its last task.
 
 use std::{
     io,
@@ -11,12 +14,17 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{runtime::Builder, sync::mpsc, task::spawn_blocking, time::Instant};
 
 use crate::{
     Error,
-    driver::Driver,
-    util::{clock, small_map::SmallMap, sync::lock},
+    driver::{Driver, core_clock},
+    util::{
+        clock,
+        small_map::SmallMap,
+        sync::lock,
+        task::{BoxedTask, boxed},
+    },
 };
 
 /// The pause after a failed spawn, for all queues together.
@@ -29,6 +37,8 @@ pub(crate) struct Threads {
     waiting: Mutex<Waiting>,
     spawn: fn(&str, Job) -> io::Result<()>,
     failed_at: Mutex<Option<Instant>>,
+    /// The way to the background thread. Each of its tasks has a strong sender.
+    background: Mutex<Option<mpsc::WeakUnboundedSender<BoxedTask>>>,
 }
 
 impl Default for Threads {
@@ -41,12 +51,19 @@ impl Default for Threads {
 #[derive(Default)]
 struct Waiting {
     jobs: SmallMap<u64, (&'static str, Job)>,
+    tasks: SmallMap<u64, BoxedTask>,
     last: u64,
 }
 
 impl Threads {
     pub(in crate::driver) fn new(spawn: fn(&str, Job) -> io::Result<()>) -> Self {
-        Self { have_begun: false.into(), waiting: Mutex::default(), spawn, failed_at: Mutex::default() }
+        Self {
+            have_begun: false.into(),
+            waiting: Mutex::default(),
+            spawn,
+            failed_at: Mutex::default(),
+            background: Mutex::default(),
+        }
     }
 
     /// Gives a queue its thread unless it `has_thread`. Called after each push, so that a failed spawn is retried.
@@ -96,10 +113,50 @@ impl Threads {
         Ok(None)
     }
 
+    /// Like `run`, for a task of the background thread. It must not block, and has timers but no sockets.
+    pub(crate) fn run_task(&self, task: BoxedTask) -> io::Result<Option<u64>> {
+        // Paused time advances as soon as the test's runtime is idle, and would not wait for a thread.
+        if let Some(runtime) = core_clock::paused() {
+            runtime.spawn(task);
+            return Ok(None);
+        }
+        let mut waiting = lock(&self.waiting);
+        if !self.have_begun() {
+            waiting.last += 1;
+            let number = waiting.last;
+            waiting.tasks.insert(number, task);
+            return Ok(Some(number));
+        }
+        drop(waiting);
+        send_task(&self.background()?, task);
+        Ok(None)
+    }
+
+    /// Moves a task's slow work to a passing thread. Returns `None` if it panics.
+    pub(crate) async fn unblock<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
+        if core_clock::paused().is_some() {
+            return Some(work());
+        }
+        spawn_blocking(work).await.ok()
+    }
+
+    /// Starts the background thread unless it runs.
+    fn background(&self) -> io::Result<mpsc::UnboundedSender<BoxedTask>> {
+        let mut background = lock(&self.background);
+        if let Some(queue) = background.as_ref().and_then(mpsc::WeakUnboundedSender::upgrade) {
+            return Ok(queue);
+        }
+        let (queue, tasks) = mpsc::unbounded_channel();
+        (self.spawn)("phalanx-tasks", Box::new(move || serve_tasks(tasks)))?;
+        *background = Some(queue.downgrade());
+        Ok(queue)
+    }
+
     pub(crate) fn forget(&self, number: Option<u64>) {
         let Some(number) = number else { return };
         let job = lock(&self.waiting).jobs.remove(&number);
-        drop(job); // user code may run in a drop: not under the lock
+        let task = lock(&self.waiting).tasks.remove(&number);
+        drop((job, task)); // user code may run in a drop: not under the lock
     }
 
     /// Spawns the deferred jobs. If the system runs out of threads, the rest wait for the next call.
@@ -123,6 +180,12 @@ impl Threads {
                 return Err(error);
             }
         }
+        if !waiting.tasks.is_empty() {
+            let queue = self.background()?;
+            for task in std::mem::take(&mut waiting.tasks).into_values() {
+                send_task(&queue, task);
+            }
+        }
         self.have_begun.store(true, SeqCst);
         Ok(())
     }
@@ -130,8 +193,32 @@ impl Threads {
     /// Drops all deferred jobs.
     pub(in crate::driver) fn close(&self) {
         let jobs = std::mem::take(&mut lock(&self.waiting).jobs);
-        drop(jobs); // outside the lock
+        let tasks = std::mem::take(&mut lock(&self.waiting).tasks);
+        drop((jobs, tasks)); // outside the lock
     }
+}
+
+fn send_task(queue: &mpsc::UnboundedSender<BoxedTask>, task: BoxedTask) {
+    let keep_alive = queue.clone();
+    let sent = queue.send(boxed(async move {
+        task.await;
+        drop(keep_alive);
+    }));
+    debug_assert!(sent.is_ok(), "the thread outlasts its senders");
+}
+
+fn serve_tasks(mut tasks: mpsc::UnboundedReceiver<BoxedTask>) {
+    // Two passing threads, so that a disk that hangs holds up no query.
+    let runtime = Builder::new_current_thread()
+        .enable_time()
+        .max_blocking_threads(2)
+        .thread_name("phalanx-slow")
+        .build();
+    runtime.expect("a runtime without sockets needs nothing of the system").block_on(async {
+        while let Some(task) = tasks.recv().await {
+            tokio::spawn(task);
+        }
+    });
 }
 
 impl Driver {

@@ -11,6 +11,7 @@ use super::{Fleet, Inner, recount::COUNTS_WITHIN};
 use crate::lb::{BalancerView, external::UnusedCause, live_nodes::has_tables, steering::Taken};
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
+    driver::{Threads, Work},
     util::sync::lock,
     wire::{decoder, limits::DIRECT_LEN_MAX},
 };
@@ -70,17 +71,20 @@ impl Inner {
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let subscription = cluster.on_message(LOAD, move |_, _| {
+        let handler = move |_, _| -> Work {
             let counting =
                 fleet.upgrade().and_then(|fleet| fleet.steering.driver().zip(fleet.on_demand.ask()));
             let fleet = fleet.clone();
-            async move {
+            Box::pin(async move {
                 if let Some((driver, counted)) = counting {
                     let _ = driver.within(COUNTS_WITHIN, counted).await; // a late balancer has its last report
                 }
-                Ok(encode_load(fleet.upgrade().map(|fleet| Fleet(fleet).balancers()).unwrap_or_default())?)
-            }
-        })?;
+                let encode =
+                    move || encode_load(fleet.upgrade().map(|it| Fleet(it).balancers()).unwrap_or_default());
+                Ok(Threads::unblock(encode).await.ok_or("the node is stopping")??.into())
+            })
+        };
+        let subscription = cluster.driver().handle_own_channel(LOAD, Box::new(handler))?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
@@ -92,11 +96,12 @@ impl Inner {
         answer: fn(Fleet, Q) -> A,
     ) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let subscription = cluster.on_message(channel, move |_, query| {
+        let handler = move |_, query: Bytes| -> Work {
             let answered =
                 decode(&query).map(|query| fleet.upgrade().map(|fleet| answer(Fleet(fleet), query)));
-            async move { Ok(rmp_serde::to_vec_named(&answered?.unwrap_or_default())?) }
-        })?;
+            Box::pin(async move { Ok(rmp_serde::to_vec_named(&answered?.unwrap_or_default())?.into()) })
+        };
+        let subscription = cluster.driver().handle_own_channel(channel, Box::new(handler))?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::Notify, time::sleep};
 
 use super::Fleet;
-use crate::lb::{Change, DrainView};
+use crate::lb::{Change, DrainView, table::changes::follow};
 use crate::{Cluster, Subscription};
 
 /// A write that has failed is repeated after this long.
@@ -32,7 +32,7 @@ impl Fleet {
         }
         let news = Arc::new(Notify::new());
         let notifier = Arc::clone(&news);
-        let subscription = self.0.drains.on_change(move |change| {
+        let subscription = follow(self.0.drains.changes(), move |change| {
             if has_new_order(change) {
                 notifier.notify_one();
             }

@@ -63,6 +63,16 @@ impl<V: Clone + Send + Sync + 'static> Publishable for Change<V> {
 #[must_use = "a stream that is not polled does nothing"]
 pub struct ChangeStream<V: Clone + Send + Sync + 'static>(pub(in crate::lb) Listening<Change<V>>);
 
+/// Calls a quick callback of our own with each change, on the node's background thread.
+#[cfg(all(feature = "control", unix))]
+#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+pub fn follow<V: Clone + Send + Sync>(
+    changes: ChangeStream<V>,
+    callback: impl Fn(&Change<V>) + Send + 'static,
+) -> crate::Subscription {
+    changes.0.follow(callback)
+}
+
 impl<V: Clone + Send + Sync + 'static> Stream for ChangeStream<V> {
     type Item = Change<V>;
 

@@ -29,6 +29,7 @@ use std::{
 };
 
 use phalanx::for_command::files::beside;
+use phalanx::for_command::follow;
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use tokio::{sync::watch, task::JoinSet};
 
@@ -163,12 +164,12 @@ impl Balancers {
         let inboxes = Arc::clone(&node.inboxes);
         let health_changes = Arc::clone(&node.health_changes);
         let following = [
-            fleet.on_change(move |change| {
+            follow(fleet.changes(), move |change| {
                 for inbox in &*lock(&inboxes) {
                     inbox.note(change);
                 }
             }),
-            fleet.health().on_change(move |_| {
+            follow(fleet.health().changes(), move |_| {
                 health_changes.fetch_add(1, SeqCst);
             }),
         ];
