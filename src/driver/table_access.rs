@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Driver;
 use crate::{
-    ClusterView, Error, NodeId, NodeStatus, Options, StateType, SyncableState, Value,
+    ClusterView, Error, NodeId, NodeStatus, Options, StateChange, StateType, SyncableState, Value,
     proto::{Now, Presence, Protocol},
 };
 
@@ -59,6 +59,26 @@ impl Driver {
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
         self.read(|protocol| protocol.last_write(of, key))?
+    }
+
+    /// Drops the puts of this node's registers that the store no longer has, and the removals of those that it has again.
+    pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
+        let is_own =
+            |record: &&SyncableState| record.source_node == self.node_id && record.state_type.is_per_node();
+        if !changes.iter().any(|(change, _)| change.record().as_ref().is_some_and(is_own)) {
+            return;
+        }
+        let mut retain = |is_stored: &dyn Fn(&SyncableState) -> bool| {
+            changes.retain(|(change, _)| {
+                let is_put = matches!(change, StateChange::Put { .. });
+                change.record().filter(is_own).is_none_or(|record| is_stored(record) == is_put)
+            });
+        };
+        let read =
+            self.read(|core| retain(&|it| core.as_store().is_live(&it.state_type, &it.key, &it.source_node)));
+        if read.is_none() {
+            retain(&|_| false);
+        }
     }
 
     pub(crate) fn member_values(

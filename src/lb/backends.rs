@@ -301,7 +301,7 @@ impl<'de> Deserialize<'de> for Backend {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Backends(Arc<AttachedTable<SharedList<Backend>>>);
+pub struct Backends(pub(super) Arc<AttachedTable<SharedList<Backend>>>);
 
 impl fmt::Debug for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -383,14 +383,10 @@ impl Backends {
     pub fn unreadable(&self) -> u64 {
         self.0.look(TableLogic::unreadable)
     }
-
-    pub(super) fn table(&self) -> &AttachedTable<SharedList<Backend>> {
-        &self.0
-    }
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
     value.decode::<Backend>().map(drop).map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

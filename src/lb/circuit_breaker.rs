@@ -120,7 +120,7 @@ pub enum CircuitRule {
 }
 
 impl CircuitRule {
-    fn check(self) -> Result<(), Error> {
+    pub(super) fn check(self) -> Result<(), Error> {
         match self {
             Self::MostSevere => Ok(()),
             Self::AtLeast(least) => validate::count("the rule AtLeast", least),
@@ -257,7 +257,7 @@ impl ViewRule for Circuits {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct CircuitBreakers(Arc<AttachedTable<Observations<Circuits>>>);
+pub struct CircuitBreakers(pub(super) Arc<AttachedTable<Observations<Circuits>>>);
 
 impl fmt::Debug for CircuitBreakers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -392,14 +392,10 @@ impl CircuitBreakers {
     pub fn unreadable(&self) -> u64 {
         self.0.look(TableLogic::unreadable)
     }
-
-    pub(super) fn table(&self) -> &AttachedTable<Observations<Circuits>> {
-        &self.0
-    }
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected =
         r#"{"state":"open","period_ms":30000}, "half-open" or "closed", as phalanx::lb::Breaker has it"#;
     record_check::reads::<Breaker>(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))

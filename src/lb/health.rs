@@ -418,17 +418,22 @@ impl HealthTable {
     /// # Errors
     /// [`Error::InvalidReport`] if a rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: HealthRules) -> Result<Self, Error> {
+        let (logic, wrap) = Self::prepare(cluster, rules)?;
+        AttachedTable::attach(cluster, logic, check_record).map(wrap)
+    }
+
+    /// Returns the logic, and the function that makes the handle once that is attached.
+    pub(super) fn prepare(
+        cluster: &Cluster,
+        rules: HealthRules,
+    ) -> Result<(HealthLogic, impl FnOnce(AttachedTable<HealthLogic>) -> Self), Error> {
         rules.check()?;
         let turns = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
         let subscribers = Arc::clone(&turns);
         let sink = Box::new(move |targets: Vec<_>| subscribers.publish(Turns(targets.into())));
-        let checks = HealthLogic::new(rules, cluster.node_id(), sink);
-        let judge = Arc::clone(&checks.observations.rules);
-        Ok(Self(Arc::new(Inner {
-            table: AttachedTable::attach(cluster, checks, check_record)?,
-            judge,
-            turns,
-        })))
+        let logic = HealthLogic::new(rules, cluster.node_id(), sink);
+        let judge = Arc::clone(logic.judge());
+        Ok((logic, |table| Self(Arc::new(Inner { table, judge, turns }))))
     }
 
     /// Reports the result of a check; call it after every check. A new status replaces this node's previous report
@@ -611,29 +616,13 @@ impl HealthTable {
         self.0.table.look(TableLogic::unreadable)
     }
 
-    pub(super) fn table(&self) -> &AttachedTable<HealthLogic> {
-        &self.0.table
-    }
-
-    /// Returns a function that sets whether this node checks a target even if it is not its turn. The function takes no
-    /// table's lock.
-    pub(super) fn extra_checks(&self) -> impl Fn(&Arc<str>, bool) + Send + Sync + use<> {
-        let judge = Arc::clone(&self.0.judge);
-        let turns = Arc::clone(&self.0.turns);
-        move |target, is_wanted| {
-            if judge.check_here(target, is_wanted) {
-                turns.publish(Turns([Arc::clone(target)].into()));
-            }
-        }
-    }
-
     pub(super) fn judge(&self) -> &Arc<Judge> {
         &self.0.judge
     }
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#;
     read_strictly(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

@@ -6,22 +6,22 @@ use serde::Serialize;
 
 use super::live_nodes::{Live, Moment};
 use super::registers::{TableWrite, Unreadable, shared_key};
-use super::table::{AttachedTable, Changes, TableLogic};
-use crate::lb::views::Views;
+use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
+use crate::{lb::views::Views, map::link::FeedThread};
 
 /// A value that a list can hold.
 pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
     /// The part of a name's earlier records that bears on the next one.
     type Past: Clone + Default + Send + Sync;
 
+    /// A summary of all entries, which the list keeps up to date.
+    type Index: Default + Send + Sync;
+
     /// Reads the record that has won under a name. `is_own` if this node wrote it.
     fn read(record: &SyncableState, is_own: bool, past: &mut Self::Past) -> Result<ReadEntry<Self>, Error>;
 
-    /// The groups in which the list counts this entry.
-    fn groups(&self) -> impl Iterator<Item = &str> {
-        std::iter::empty()
-    }
+    fn update_index(index: &mut Self::Index, name: &Arc<str>, old: Option<&Self>, new: Option<&Self>);
 }
 
 /// The meaning of a list's record.
@@ -51,6 +51,7 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
 
     /// Sets or removes an entry of a private list. Returns whether it was listed.
     pub(super) fn set_private(&self, name: &str, entry: Option<V>) -> bool {
+        self.host.handle(&FeedInput::Synced); // without a cluster there is nothing to wait for
         self.act(|logic, _, changes| logic.set_private(name, entry, changes))
     }
 
@@ -80,14 +81,12 @@ struct Stored<V: ListEntry> {
 }
 
 pub(crate) struct SharedList<V: ListEntry> {
-    state_type: StateType,
+    pub(super) state_type: StateType,
     me: NodeId,
     stored: BTreeMap<Arc<str>, Stored<V>>,
     repairs: BTreeMap<String, TableWrite>,
     views: Arc<Views<V>>,
-    /// The number of views, and of those in each group.
-    shown: usize,
-    groups: BTreeMap<String, usize>,
+    pub(super) index: V::Index,
     reading: u64,
     unreadable: Unreadable,
 }
@@ -100,8 +99,7 @@ impl<V: ListEntry> SharedList<V> {
             stored: BTreeMap::new(),
             repairs: BTreeMap::new(),
             views: Arc::default(),
-            shown: 0,
-            groups: BTreeMap::new(),
+            index: V::Index::default(),
             reading: 0,
             unreadable: Unreadable::default(),
         }
@@ -117,11 +115,6 @@ impl<V: ListEntry> SharedList<V> {
 
     pub(super) fn pasts(&self) -> impl Iterator<Item = (&str, &V::Past)> {
         self.stored.iter().map(|(name, stored)| (&**name, &*stored.past))
-    }
-
-    /// The number of entries, and of those in each group.
-    pub(super) const fn counts(&self) -> (usize, &BTreeMap<String, usize>) {
-        (self.shown, &self.groups)
     }
 
     pub(super) fn put(&mut self, record: &SyncableState, changes: &mut Changes<V>) {
@@ -191,23 +184,15 @@ impl<V: ListEntry> SharedList<V> {
     }
 
     fn show(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {
-        let old = self.views.get(key);
-        self.shown = self.shown + usize::from(new.is_some()) - usize::from(old.is_some());
-        for group in new.iter().flat_map(V::groups) {
-            *self.groups.entry(group.into()).or_default() += 1;
-        }
-        for group in old.iter().flat_map(|old| old.groups()) {
-            match self.groups.get_mut(group) {
-                Some(size) if *size > 1 => *size -= 1,
-                _ => _ = self.groups.remove(group),
-            }
-        }
+        V::update_index(&mut self.index, key, self.views.get(key).as_deref(), new.as_ref());
         changes.show(&self.views, key, new);
     }
 }
 
 impl<V: ListEntry> TableLogic for SharedList<V> {
     type View = V;
+
+    const THREAD: FeedThread = FeedThread::Shared;
 
     fn types(&self) -> Vec<StateType> {
         vec![self.state_type.clone()]
@@ -275,6 +260,9 @@ mod tests {
 
     impl ListEntry for Lacking {
         type Past = u8;
+        type Index = ();
+
+        fn update_index((): &mut (), _: &Arc<str>, _: Option<&Self>, _: Option<&Self>) {}
 
         fn read(record: &SyncableState, _: bool, _: &mut u8) -> Result<ReadEntry<Self>, Error> {
             let options = Options { ttl: None, urgent: true };

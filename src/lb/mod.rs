@@ -99,7 +99,6 @@ mod list;
 pub(crate) mod live_nodes;
 mod network;
 pub(crate) mod observations;
-mod pending_puts;
 mod pool;
 mod record_check;
 pub(crate) mod registers;

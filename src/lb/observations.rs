@@ -56,7 +56,12 @@ pub(crate) struct Observations<R: ViewRule> {
     /// Keys whose views are older than the present view of the members, and since when.
     outdated: BTreeSet<Arc<str>>,
     outdated_since: Moment,
+    /// If the caller computes the views: the keys that wait for that, and whether it is at work.
+    deferred: Option<BTreeSet<Arc<str>>>,
+    is_computing: bool,
 }
+
+type KeyViews<V> = Vec<(Arc<str>, Option<V>)>;
 
 impl<R: ViewRule> Observations<R> {
     pub(crate) fn new(rules: R, me: NodeId) -> Self {
@@ -68,6 +73,8 @@ impl<R: ViewRule> Observations<R> {
             ends: BTreeSet::new(),
             outdated: BTreeSet::new(),
             outdated_since: Moment::ZERO,
+            deferred: None,
+            is_computing: false,
         }
     }
 
@@ -115,13 +122,57 @@ impl<R: ViewRule> Observations<R> {
     /// Recomputes a key's view.
     fn look(&mut self, key: &Arc<str>, changes: &mut Changes<R::View>) {
         let reports = self.registers.get(key);
+        if let Some(deferred) = &mut self.deferred
+            && (reports.is_some() || self.is_computing)
+        {
+            deferred.insert(Arc::clone(key));
+            return;
+        }
         let new = reports.and_then(|reports| self.rules.view(key, reports, &self.live, &mut changes.lines));
+        self.show(key, new, changes);
+    }
+
+    pub(super) fn defer_views(&mut self) {
+        self.deferred = Some(BTreeSet::new());
+    }
+
+    pub(super) fn awaits_views(&self) -> bool {
+        self.is_computing || self.deferred.as_ref().is_some_and(|keys| !keys.is_empty())
+    }
+
+    /// Returns the computation of the deferred views, whose result must go to `show_deferred`.
+    pub(super) fn take_deferred(
+        &mut self,
+    ) -> impl FnOnce(&mut DeferredLogs<'_>) -> KeyViews<R::View> + use<R> {
+        self.is_computing = true;
+        let keys = self.deferred.replace(BTreeSet::new()).into_iter().flatten();
+        let cases: Vec<_> = keys.map(|key| (self.registers.get(&key).cloned(), key)).collect();
+        let rules = Arc::clone(&self.rules);
+        let live = Arc::clone(&self.live);
+        move |lines| {
+            let mut views = Vec::new();
+            for (reports, key) in cases {
+                let view = reports.and_then(|reports| rules.view(&key, &reports, &live, lines));
+                views.push((key, view));
+            }
+            views
+        }
+    }
+
+    pub(super) fn show_deferred(&mut self, views: KeyViews<R::View>, changes: &mut Changes<R::View>) {
+        self.is_computing = false;
+        for (key, view) in views {
+            self.show(&key, view, changes);
+        }
+    }
+
+    fn show(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
         let old = self.views.get(key);
         if old.as_deref() == new.as_ref() {
             return;
         }
         let new = new.map(Arc::new);
-        self.rules.count(old.as_deref(), new.as_deref()); // before the hook reads the counts
+        self.rules.count(old.as_deref(), new.as_deref());
         self.views.set(key, new.as_ref());
         changes.push(key, old, new);
     }

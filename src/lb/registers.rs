@@ -6,7 +6,6 @@ use std::sync::Arc;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
-use super::pending_puts::PendingPuts;
 use crate::util::sync::DeferredLogs;
 use crate::{
     Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine,
@@ -78,7 +77,6 @@ pub(super) struct Registers<V> {
     dirty: BTreeSet<Arc<str>>,
     /// Keys withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
     withdrawn: BTreeSet<Arc<str>>,
-    pending_puts: PendingPuts<Arc<str>>,
     reading: u64,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
@@ -143,7 +141,6 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             ends: BTreeSet::new(),
             dirty: BTreeSet::new(),
             withdrawn: BTreeSet::new(),
-            pending_puts: PendingPuts::new(),
             reading: 0,
             linked: false,
             is_complete: false,
@@ -188,14 +185,11 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let key = record.key.as_str();
         let own = record.source_node == self.me;
         let is_put = matches!(change, StateChange::Put { .. });
-        if own && is_put {
-            self.pending_puts.end(key);
-        }
         if own && self.mine.contains_key(key) {
             return self.note_version(record);
         }
         if !is_put {
-            if own && !self.pending_puts.contains(key) {
+            if own {
                 self.withdrawn.remove(key);
             }
             return self.remove(key, &record.source_node);
@@ -270,7 +264,6 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         self.reading += 1;
         self.linked = true;
         self.is_complete = false;
-        self.pending_puts.clear();
         if is_new {
             self.dirty.extend(self.mine.keys().cloned());
         }
@@ -279,7 +272,6 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// Ends a full read, drops the reports that it did not include, and returns their keys.
     pub(super) fn end_reading(&mut self) -> Vec<Arc<str>> {
         self.is_complete = true;
-        self.pending_puts.clear();
         self.withdrawn.retain(|key| self.dirty.contains(key));
         let me = &self.me;
         let mine = &self.mine;
@@ -389,11 +381,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     pub(super) fn retry(&mut self, write: &TableWrite) {
-        let key = write.key.as_str();
-        if write.value.is_some() {
-            self.pending_puts.end(key);
-        }
-        self.dirty.insert(key.into());
+        self.dirty.insert(write.key.as_str().into());
     }
 
     pub(super) fn has_writes(&self) -> bool {
@@ -415,9 +403,6 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
                 options: Options { ttl, urgent },
                 version: None,
             });
-            if mine.is_some() && self.linked {
-                self.pending_puts.begin(key);
-            }
         }
         writes
     }

@@ -3,7 +3,7 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, RwLock};
 
 use hashbrown::{HashTable, hash_table::Entry};
 
@@ -13,16 +13,14 @@ use crate::util::sync::{read, write};
 type Row<V> = (Arc<str>, Arc<V>);
 /// A table with external hashes, so that one hash of a key finds both its shard and its row.
 type Shard<V> = RwLock<HashTable<Row<V>>>;
-type Hook<V> = dyn Fn(&Arc<str>, Option<&V>) + Send + Sync;
 
 pub(crate) struct Views<V> {
     shards: Sharded<Shard<V>>,
-    follower: OnceLock<Box<Hook<V>>>,
 }
 
 impl<V> Default for Views<V> {
     fn default() -> Self {
-        Self { shards: Sharded::default(), follower: OnceLock::new() }
+        Self { shards: Sharded::default() }
     }
 }
 
@@ -59,7 +57,7 @@ impl<V> Views<V> {
         Arc::clone(stored)
     }
 
-    /// Removes a key's view if it is obsolete. The hook is not called.
+    /// Removes a key's view if it is obsolete.
     pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
         let (hash, shard) = self.shards.place(key);
         if let Ok(entry) = write(shard).find_entry(hash, has_key(key))
@@ -69,7 +67,7 @@ impl<V> Views<V> {
         }
     }
 
-    /// Removes the views that are not to be kept. The hook is not called.
+    /// Removes the views that are not to be kept.
     pub(crate) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
         for shard in self.shards.all() {
             write(shard).retain(|(_, view)| keep(view));
@@ -79,7 +77,7 @@ impl<V> Views<V> {
     /// Replaces a key's view or removes it, and returns the old one.
     pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) -> Option<Arc<V>> {
         let (hash, shard) = self.shards.place(key);
-        let old = match (write(shard).entry(hash, has_key(key), |row| self.hash_of(row)), view) {
+        match (write(shard).entry(hash, has_key(key), |row| self.hash_of(row)), view) {
             (Entry::Occupied(entry), Some(view)) => {
                 Some(std::mem::replace(&mut entry.into_mut().1, Arc::clone(view)))
             }
@@ -92,16 +90,7 @@ impl<V> Views<V> {
                 None
             }
             (Entry::Vacant(_), None) => None,
-        };
-        if let Some(follow) = self.follower.get() {
-            follow(key, view.map(Borrow::borrow));
         }
-        old
-    }
-
-    /// Registers a hook that runs synchronously on every change, under the table's lock. Only the first hook is kept.
-    pub(crate) fn follow(&self, follow: impl Fn(&Arc<str>, Option<&V>) + Send + Sync + 'static) {
-        let _ = self.follower.set(Box::new(follow));
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {

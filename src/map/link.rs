@@ -1,6 +1,6 @@
 //! Runs a *feed*: the background work that keeps a *follower*, a table or a node's maps, up to date with the store.
 //!
-//! A feed is a thread, so that its follower needs no runtime; it begins with the cluster's first `start`. In tests on
+//! A feed has a thread, so that its follower needs no runtime; it begins with the cluster's first `start`. In tests on
 //! paused time it is a task instead, because paused time would advance without waiting for a thread.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -22,6 +22,14 @@ pub(crate) type Moment = Duration;
 /// The longest sleep of a feed that nothing wakes, or the feed's end.
 pub(crate) type NextTurn = ControlFlow<(), Option<Duration>>;
 type FeedWork = dyn FnMut(&mut Context<'_>) -> NextTurn + Send;
+
+#[derive(Clone, Copy)]
+pub(crate) enum FeedThread {
+    /// The node's background thread, which drains depend on.
+    Shared,
+    /// A thread of this name, for work that runs a program's code or has no bound.
+    Own(&'static str),
+}
 
 /// A follower's connection to its node and its feed. It keeps neither alive.
 pub(crate) struct FeedLink {
@@ -68,30 +76,22 @@ impl FeedLink {
         self.threads.have_begun()
     }
 
-    /// Calls `work` in the background whenever it is due, until it breaks. A new thread calls `on_thread` first.
-    pub(crate) fn spawn(
-        &self,
-        name: &'static str,
-        on_thread: impl FnOnce() + Send + 'static,
-        work: Box<FeedWork>,
-    ) -> Result<(), Error> {
-        if let Some(runtime) = &self.paused {
-            drop(runtime.spawn(boxed(serve_as_task(work))));
-            return Ok(());
-        }
-        let spawned = self.threads.run(name, move || {
-            on_thread();
-            serve(work);
-        });
+    /// Calls `work` in the background whenever it is due, until it breaks.
+    pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
+        let spawned = match thread {
+            FeedThread::Own(name) if self.paused.is_none() => self.threads.run(name, || serve(work)),
+            _ => self.threads.run_task(boxed(serve_as_task(work))),
+        };
         if let Some(job) = spawned.map_err(|source| Error::NoThread { source })? {
             self.job.get_or_init(|| job);
         }
         Ok(())
     }
 
-    /// Keeps the feed's waker, which is the same each time. The feed calls this before it looks for work.
-    pub(crate) fn set_waker(&self, cx: &Context<'_>) {
-        self.waker.get_or_init(|| cx.waker().clone());
+    /// Keeps the feed's waker, which is the same each time, and returns whether it is new. The feed calls this before it looks
+    /// for work.
+    pub(crate) fn set_waker(&self, cx: &Context<'_>) -> bool {
+        self.waker.set(cx.waker().clone()).is_ok()
     }
 
     /// Has the feed ask the follower for its work and its next timeout again.
@@ -130,6 +130,7 @@ async fn serve_as_task(mut work: Box<FeedWork>) {
         let mut sleeps = Some(Poll::Pending);
         let woken = poll_fn(|_| sleeps.take().unwrap_or(Poll::Ready(())));
         match rest {
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(rest) => _ = timeout(rest, woken).await,
             None => woken.await,
         }

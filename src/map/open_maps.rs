@@ -4,7 +4,7 @@ use std::any::{Any, TypeId};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, RwLock};
 
-use super::link::{FeedLink, NextTurn};
+use super::link::{FeedLink, FeedThread, NextTurn};
 use super::{
     entries::TypedEntries,
     replica::{Replica, check_kind},
@@ -67,7 +67,7 @@ impl OpenMaps {
         let link = Arc::new(FeedLink::new(driver));
         let own = Arc::clone(&link);
         let replicas = Arc::clone(&self.replicas);
-        link.spawn("phalanx-map", || (), Box::new(move |cx| work(&own, &replicas, cx)))?;
+        link.spawn(FeedThread::Own("phalanx-map"), Box::new(move |cx| work(&own, &replicas, cx)))?;
         Ok(Arc::clone(started.insert(link)))
     }
 }

@@ -29,8 +29,6 @@ pub(crate) fn after_locks(line: impl FnOnce() + 'static) {
 }
 
 /// Postpones the lines of `after_locks` until it is dropped.
-///
-/// One table's hook changes another table, so the inner one cannot know when its thread has released all locks.
 pub(crate) struct LogPause(());
 
 impl LogPause {

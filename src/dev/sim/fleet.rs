@@ -9,7 +9,6 @@ mod check;
 mod circuit;
 mod ground_truth;
 mod plans;
-mod steered;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -22,7 +21,7 @@ use std::{
 #[cfg(test)]
 use self::balancer::Defect;
 pub(crate) use self::tables::Tables;
-use self::{balancer::SimBalancer, circuit::OpenedCircuit, plans::FleetEvent, steered::SimSteering};
+use self::{balancer::SimBalancer, circuit::OpenedCircuit, plans::FleetEvent};
 use crate::{
     NodeId,
     dev::sim::{World, Zones, micros},
@@ -30,6 +29,9 @@ use crate::{
 };
 
 const BACKENDS: [&str; 8] = ["web-0", "web-1", "web-2", "web-3", "web-4", "web-5", "web-6", "web-7"];
+/// The pool of each backend.
+const POOLS: [&str; BACKENDS.len()] = ["web", "web", "web", "api", "api", "web", "web", "api"];
+const FLOOR: MinReady = MinReady::percent(50);
 /// The number of backends that all balancers have. Only some have the rest, like a canary.
 const COMMON: usize = 5;
 const CLIENTS: u16 = 8;
@@ -114,7 +116,7 @@ pub(crate) struct SimFleet {
     checked: Vec<[u64; BACKENDS.len()]>,
     circuit: Option<OpenedCircuit>,
     plans: BTreeMap<u64, FleetEvent>,
-    /// The floor of the balancers that start from now on. The checker expects [`steered::FLOOR`].
+    /// The floor of the balancers that start from now on. The checker expects [`FLOOR`].
     pub(crate) floor: MinReady,
     /// The longest time from one fault to the next.
     pub(crate) gap: Duration,
@@ -124,7 +126,7 @@ pub(crate) struct SimFleet {
 impl SimFleet {
     /// Starts two to five balancers in one zone or, for every third seed, four or five in two zones.
     pub(crate) fn start(world: &mut World) -> Self {
-        Self::start_with(world, steered::FLOOR)
+        Self::start_with(world, FLOOR)
     }
 
     pub(crate) fn start_with(world: &mut World, floor: MinReady) -> Self {
@@ -231,11 +233,10 @@ impl SimFleet {
                     let ttl = Duration::from_secs(if (world.seed / 4).is_multiple_of(4) { 60 } else { 600 });
                     let is_terse = world.rng.u32(..6) > 0;
                     let tables = Tables::new(&host.id, pid, ttl, now);
-                    let memory = last.as_ref().and_then(|last| last.steering.memory());
-                    let steering = SimSteering::new(&tables, self.floor, memory, now);
+                    let memory = last.as_ref().and_then(|last| last.tables.fleet.steering.memory());
+                    let tables = tables.with_floor(self.floor, memory, now);
                     last.insert(SimBalancer::new(
                         tables,
-                        steering,
                         &host.list,
                         (is_terse, host.has_own_checks),
                         world.now,

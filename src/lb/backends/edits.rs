@@ -3,7 +3,7 @@
 use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE};
 use crate::driver::RecordEditor;
-use crate::lb::{drain::TARGET_LEN_MAX, validate};
+use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
 use crate::{Error, Options, StateType, util::small_map::SmallMap};
 
 /// The most entries that commands and sources list: twice the size at which the agent's cost is measured.
@@ -30,6 +30,12 @@ impl EntryWrite {
     }
 }
 
+impl SharedList<Backend> {
+    pub(in crate::lb) fn listings(&self) -> impl Iterator<Item = (&str, &Listing)> {
+        self.pasts().map(|(name, past)| (name, &past.merged.listing))
+    }
+}
+
 impl Backends {
     pub(crate) fn check_name(name: &str) -> Result<(), Error> {
         validate::key_within(name, TARGET_LEN_MAX)
@@ -46,10 +52,10 @@ impl Backends {
         stamped.listing.entry.weight.is_some() && !stamped.is_edited(EntryField::Weight)
     }
 
-    /// Maps the listings in the order of their names, without copying the list. `select` runs under the table's lock.
+    /// Maps the listings in the order of their names, without copying the list. `select` runs under the fleet's lock, and
+    /// must not use the fleet.
     pub(crate) fn select<T>(&self, mut select: impl FnMut(&str, &Listing) -> Option<T>) -> Vec<T> {
-        self.0
-            .look(|list| list.pasts().filter_map(|(name, past)| select(name, &past.merged.listing)).collect())
+        self.0.look(|list| list.listings().filter_map(|(name, listing)| select(name, listing)).collect())
     }
 
     /// Refuses writes that would make the list grow beyond its limits.
@@ -65,14 +71,17 @@ impl Backends {
             }
         }
         let sizes = self.0.look(|list| {
-            let (backends, pools) = list.counts();
+            let pools = &list.index.pools;
             let mut new_pools = 0_isize;
             for (pool, step) in &joined {
                 let before = pools.get(*pool).copied().unwrap_or(0);
                 let after = before.saturating_add_signed(*step);
                 new_pools += isize::from(after > 0) - isize::from(before > 0);
             }
-            [("backends", backends, added, BACKENDS_MAX), ("pools", pools.len(), new_pools, POOLS_MAX)]
+            [
+                ("backends", list.index.backends, added, BACKENDS_MAX),
+                ("pools", pools.len(), new_pools, POOLS_MAX),
+            ]
         });
         for (what, size, growth, max) in sizes {
             let size = size.saturating_add_signed(growth);
@@ -87,9 +96,12 @@ impl Backends {
 
     /// Performs validated writes in their order, in one step of the core. A refusal hits the first write, or none.
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
+        self.0.attachment.without_feed(|| self.write_and_note(writes))
+    }
+
+    fn write_and_note(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let of = StateType::shared(TYPE);
-        let _paused = self.0.pause_feeder();
         let pasts: Vec<_> = self.0.look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
         // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.
         let urgent = writes.iter().all(|write| !write.fields.is_empty());
@@ -114,15 +126,14 @@ impl Backends {
             Ok::<_, Error>(records)
         };
         let records = driver.edit_records(write).ok_or(Error::NotRunning)??;
-        self.0.act(|list, _, changes| {
-            for (write, record) in writes.iter().zip(records) {
-                match record {
-                    Some(record) if write.fields.is_empty() => list.remove(&record, false, changes),
-                    Some(record) => list.put(&record, changes),
-                    None => {}
-                }
-            }
-        });
+        // One step for each, so that a drain does not wait for thousands.
+        for (write, record) in writes.iter().zip(records) {
+            self.0.act(|list, _, changes| match record {
+                Some(record) if write.fields.is_empty() => list.remove(&record, false, changes),
+                Some(record) => list.put(&record, changes),
+                None => {}
+            });
+        }
         Ok(())
     }
 }

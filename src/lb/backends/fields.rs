@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize, Serializer};
@@ -267,8 +268,16 @@ impl EntryPast {
     }
 }
 
+/// The number of entries, and of those in each pool.
+#[derive(Default)]
+pub(crate) struct ListSizes {
+    pub(super) backends: usize,
+    pub(super) pools: BTreeMap<String, usize>,
+}
+
 impl ListEntry for Backend {
     type Past = EntryPast;
+    type Index = ListSizes;
 
     fn read(record: &SyncableState, is_own: bool, past: &mut EntryPast) -> Result<ReadEntry<Self>, Error> {
         let needs_repair = past.merge(record, is_own)?;
@@ -277,7 +286,17 @@ impl ListEntry for Backend {
         Ok(ReadEntry { entry, repair })
     }
 
-    fn groups(&self) -> impl Iterator<Item = &str> {
-        self.pools()
+    fn update_index(sizes: &mut ListSizes, _: &Arc<str>, old: Option<&Self>, new: Option<&Self>) {
+        sizes.backends += usize::from(new.is_some());
+        sizes.backends -= usize::from(old.is_some());
+        for pool in new.into_iter().flat_map(Self::pools) {
+            *sizes.pools.entry(pool.into()).or_default() += 1;
+        }
+        for pool in old.into_iter().flat_map(Self::pools) {
+            match sizes.pools.get_mut(pool) {
+                Some(size) if *size > 1 => *size -= 1,
+                _ => _ = sizes.pools.remove(pool),
+            }
+        }
     }
 }

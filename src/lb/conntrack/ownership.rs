@@ -11,7 +11,6 @@ use super::shards::{SHARDS, Shards};
 use super::work::{FlowTask, PAGE, WorkQueue, on_grid};
 use super::{ConntrackRules, ConntrackStats, FlowView, Handover};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, rank};
-use crate::lb::pending_puts::PendingPuts;
 use crate::lb::registers::{TableWrite, Unreadable};
 use crate::lb::table::{Changes, TableLogic};
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, util::small_map::SmallMap};
@@ -171,7 +170,6 @@ pub(crate) struct Flows {
     work: WorkQueue,
     /// Claims withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
     withdrawn: HashSet<FlowKey>,
-    pending_puts: PendingPuts<FlowKey>,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
     /// The number of the current full read.
@@ -195,7 +193,6 @@ impl Flows {
             claimed: SmallMap::new(),
             work: WorkQueue::default(),
             withdrawn: HashSet::new(),
-            pending_puts: PendingPuts::new(),
             linked: false,
             reading: 0,
             successors: SmallMap::new(),
@@ -443,10 +440,7 @@ impl Flows {
             return;
         };
         match Claim::from_value(&record.value) {
-            Ok(claim) if *node == self.live.me => {
-                self.pending_puts.end(&key);
-                self.resume(key, claim, now, changes);
-            }
+            Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
             Ok(claim) => {
                 let is_stored = self.put_claim(key, node, claim, changes);
                 if is_stored {
@@ -464,9 +458,6 @@ impl Flows {
 
     /// Follows the removal or the expiry of this node's own record of a flow.
     fn end_own_record(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
-        if self.pending_puts.contains(key) {
-            return; // the store has a later claim by now
-        }
         self.withdrawn.remove(key);
         let Some(own) = self.own_of_mut(key) else { return };
         let was_resumed = own.is_resumed();
@@ -784,7 +775,6 @@ impl TableLogic for Flows {
 
     fn begin_reading(&mut self, is_new: bool, now: Moment) {
         self.linked = true;
-        self.pending_puts.clear();
         // Removals that are not written yet must still hide the older records.
         let unwritten: BTreeSet<_> = self.work.unwritten().copied().collect();
         self.withdrawn.retain(|key| unwritten.contains(key));
@@ -804,7 +794,6 @@ impl TableLogic for Flows {
     }
 
     fn end_reading(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
-        self.pending_puts.clear();
         self.begin_scan(now);
         self.scan.sweeps = true;
         self.process_page(now, changes);
@@ -845,9 +834,6 @@ impl TableLogic for Flows {
                 Some(_) => continue, // the key was queued twice
                 None => None,
             };
-            if value.is_some() && self.linked {
-                self.pending_puts.begin(key);
-            }
             self.counts.written += 1;
             let options = Options { ttl: Some(ttl), urgent: false };
             writes.push(TableWrite {
@@ -863,9 +849,6 @@ impl TableLogic for Flows {
 
     fn retry(&mut self, write: &TableWrite) {
         let Some(key) = FlowKey::from_key(&write.key) else { return };
-        if write.value.is_some() {
-            self.pending_puts.end(&key);
-        }
         if let Some(own) = self.own_of_mut(&key) {
             own.queue();
         }

@@ -255,7 +255,7 @@ struct Attached {
 impl Drop for Attached {
     fn drop(&mut self) {
         self.table.act(Counted::share_new);
-        self.table.flush();
+        self.table.host.flush_all();
     }
 }
 
@@ -294,8 +294,8 @@ impl Counters {
     pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
         validate::key(name.as_ref())?;
         validate::period("the window", window)?;
-        if self.0.windows.add(name.as_ref(), by, window, self.0.table.now()) {
-            self.0.table.wake();
+        if self.0.windows.add(name.as_ref(), by, window, self.0.table.host.link.now()) {
+            self.0.table.host.link.wake();
         }
         Ok(())
     }

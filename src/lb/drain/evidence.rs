@@ -332,7 +332,7 @@ impl BalancerView {
     }
 
     /// Takes over all that `part` says of the backends in its `carried`.
-    pub(super) fn amend(&mut self, part: Self) {
+    pub(in crate::lb) fn amend(&mut self, part: Self) {
         for (notes, mut new) in [
             (&mut self.differs, part.differs),
             (&mut self.unusable, part.unusable),

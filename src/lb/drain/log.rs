@@ -59,8 +59,8 @@ impl DrainWaits {
         if view.waiting_for.contains(me)
             && let Some(order) = view.orders.last()
         {
-            for (balancer, answer) in locals.each(|balancer| balancer.answer_on(target, order)) {
-                if let Some(why) = answer.and_then(why_at_balancer) {
+            for (balancer, report) in &locals.balancers {
+                if let Some(why) = report.answer_on(target, order).and_then(why_at_balancer) {
                     waits.insert(format!("{me}/{balancer}"), why);
                 }
             }

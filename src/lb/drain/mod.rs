@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime};
 
-use futures_core::Stream as _;
 use serde::{Deserialize, Serialize};
 
 #[cfg(all(feature = "control", unix))]
@@ -23,11 +22,15 @@ pub(crate) use self::evidence::are_apart;
 pub use self::evidence::{
     BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused, UnusedCause,
 };
-pub(crate) use self::orders::{Drained, Progress};
+#[cfg(unix)]
+pub(super) use self::orders::EarlierLoad;
 pub(super) use self::{
     open_counts::{Locals, PROGRAM},
-    orders::EarlierLoad,
     program::Count,
+};
+pub(crate) use self::{
+    orders::{Drained, Progress},
+    program::ProgramLoad,
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE, record_check, validate};
@@ -282,7 +285,7 @@ struct Inner {
     table: AttachedTable<Drained>,
     /// Whether the program has asked for a target that is drained.
     asked: Arc<Views<AtomicBool>>,
-    locals: Arc<Locals>,
+    program: Arc<ProgramLoad>,
 }
 
 impl fmt::Debug for Drains {
@@ -306,15 +309,17 @@ impl Drains {
     /// # Errors
     /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; those of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
+        let table = AttachedTable::attach(cluster, Self::prepare(cluster, rules)?, check_record)?;
+        Ok(Self::new(table, Arc::default()))
+    }
+
+    pub(super) fn prepare(cluster: &Cluster, rules: DrainRules) -> Result<Drained, Error> {
         validate::period("the absence", rules.absence)?;
-        let logic = Drained::new(cluster.node_id(), rules.absence).doubting_leavers(rules.doubts_leavers);
-        let asked = logic.asked();
-        let locals = logic.locals();
-        Ok(Self(Arc::new(Inner {
-            table: AttachedTable::attach(cluster, logic, check_record)?,
-            asked,
-            locals,
-        })))
+        Ok(Drained::new(cluster.node_id(), rules.absence).doubting_leavers(rules.doubts_leavers))
+    }
+
+    pub(super) fn new(table: AttachedTable<Drained>, program: Arc<ProgramLoad>) -> Self {
+        Self(Arc::new(Inner { asked: table.look(Drained::asked), table, program }))
     }
 
     /// Starts draining a target and returns the order. It replaces earlier orders for the target and keeps their
@@ -338,20 +343,17 @@ impl Drains {
         let driver = self.sharing_driver()?;
         let id = drain_key::name_of((clock::entropy(), clock::entropy()));
         let key = drain_key::key_of(target, &id);
-        // The feeder must not apply later changes before this write is noted. Readers stay unblocked, since the core
-        // may wait for a signing key; the core never waits for a table.
-        let pause_feeder = self.0.table.pause_feeder();
-        let written = driver.replace_records(&StateType::DRAIN, old, (&key, value), options);
-        let written = written.ok_or(Error::NotRunning)??;
-        // Add before removing, so that the target is never active in between.
-        self.0.table.act(|logic, now, changes| {
-            logic.put_order(&written, now, changes);
+        // Readers stay unblocked, since the core may wait for a signing key.
+        let SyncableState { source_node, timestamp, .. } = self.0.table.attachment.without_feed(|| {
+            let written = driver.replace_records(&StateType::DRAIN, old, (&key, value), options);
+            let written = written.ok_or(Error::NotRunning)??;
+            // Add before removing, so that the target is never active in between.
+            self.0.table.act(|logic, now, changes| logic.put_order(&written, now, changes));
             for key in old {
-                logic.take_back(key, changes);
+                self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
             }
-        });
-        drop(pause_feeder);
-        let SyncableState { source_node, timestamp, .. } = written;
+            Ok::<_, Error>(written)
+        })?;
         Ok(Order {
             id,
             given_through: source_node,
@@ -376,14 +378,15 @@ impl Drains {
         if keys.is_empty() {
             driver.check_grant(&StateType::DRAIN).transpose()?;
         }
-        for key in keys {
-            let _paused = self.0.table.pause_feeder();
-            let removed = driver.remove_record(&StateType::DRAIN, key).ok_or(Error::NotRunning)??;
-            if removed.is_some() {
-                self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
+        self.0.table.attachment.without_feed(|| {
+            for key in keys {
+                let removed = driver.remove_record(&StateType::DRAIN, key).ok_or(Error::NotRunning)??;
+                if removed.is_some() {
+                    self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// The node's driver, unless orders cannot be shared.
@@ -414,7 +417,7 @@ impl Drains {
     }
 
     fn advance(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
-        self.0.locals.program.note_asked(); // this program reports progress itself
+        self.0.program.note_asked(); // this program reports progress itself
         let is_ordered = self.0.table.act(|logic, _, changes| logic.advance(target, open, done, changes));
         if is_ordered { Ok(()) } else { Err(Error::NotDraining { target: target.into() }) }
     }
@@ -440,7 +443,7 @@ impl Drains {
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
-        self.0.locals.program.note_asked();
+        self.0.program.note_asked();
         if self.0.table.views().look(target, |view| view.is_none()) {
             return true;
         }
@@ -511,8 +514,7 @@ impl Drains {
                     DrainState::Active if was_ordered => return Err(Error::NotDraining { target: wanted }),
                     DrainState::Active => {}
                 }
-                let next = std::future::poll_fn(|cx| std::pin::Pin::new(&mut changes).poll_next(cx)).await;
-                next.ok_or(Error::NotRunning)?;
+                changes.0.recv().await.ok_or(Error::NotRunning)?;
             }
         };
         match driver.within(limit, waiting).await? {
@@ -557,35 +559,6 @@ impl Drains {
     pub(super) fn table(&self) -> &AttachedTable<Drained> {
         &self.0.table
     }
-
-    pub(super) fn locals(&self) -> &Arc<Locals> {
-        &self.0.locals
-    }
-
-    /// Updates drain progress after the local load on one target, or on all, has changed.
-    pub(super) fn note_locals(&self, target: Option<&str>) {
-        self.0.table.act(|logic, now, changes| logic.note_locals(target, false, now, changes));
-    }
-
-    /// Updates drain progress with the load of the processes that had this node before.
-    #[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
-    pub(super) fn note_earlier(&self, load: Option<EarlierLoad>) {
-        self.0.table.act(|logic, _, changes| logic.note_earlier(load, changes));
-    }
-}
-
-#[cfg(test)]
-impl Drains {
-    /// A target's order keys in the table and in the store, read at the same moment.
-    pub(super) fn keys_here_and_stored(&self, cluster: &Cluster, target: &str) -> [Vec<String>; 2] {
-        let _silence = self.0.table.pause_feeder();
-        self.0.table.look(|logic| {
-            let mut stored: Vec<_> =
-                cluster.states(&StateType::DRAIN).into_iter().map(|record| record.key).collect();
-            stored.sort_unstable();
-            [logic.keys(target), stored]
-        })
-    }
 }
 
 /// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
@@ -595,7 +568,7 @@ pub fn log_standing_drains(drains: &Drains) {
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     if *of == StateType::DRAIN_PROGRESS {
         let expected = "what phalanx::lb::Drains writes";
         return record_check::reads::<Progress>(value)

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::evidence::are_apart;
 use super::log::DrainLog;
-use super::open_counts::{LocalLoad, Locals};
-use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
+use super::open_counts::Locals;
+use super::{Drain, DrainState, DrainView, NodeProgress, Order, ProgramLoad};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
 use crate::lb::table::{Changes, TableLogic};
@@ -31,32 +31,32 @@ const OF_NODE: &str = "#balancers";
 #[expect(clippy::struct_excessive_bools, reason = "the fields of a record that all releases read")]
 pub(crate) struct Progress {
     /// The order reported on; `None` if the report only sets `apart`.
-    order: Option<String>,
-    open: u64,
-    done: bool,
+    pub(super) order: Option<String>,
+    pub(super) open: u64,
+    pub(super) done: bool,
     /// The node does not use the target, so drains need not wait for it.
-    apart: bool,
+    pub(super) apart: bool,
     /// The load may outlast the node's leave, as that of an agent's balancer does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    outlasts: bool,
+    pub(super) outlasts: bool,
     /// The reason why the node does not obey the order.
     #[serde(skip_serializing_if = "Option::is_none")]
-    held: Option<String>,
+    pub(super) held: Option<String>,
     /// A balancer whose answer is unknown, with the cause.
     #[serde(skip_serializing_if = "Option::is_none")]
-    unknown: Option<String>,
+    pub(super) unknown: Option<String>,
     /// An old worker that `done` disregards.
     #[serde(skip_serializing_if = "Option::is_none")]
-    old_worker: Option<String>,
+    pub(super) old_worker: Option<String>,
     /// The reason why `done` proves less than usual.
     #[serde(skip_serializing_if = "Option::is_none")]
-    caveat: Option<String>,
+    pub(super) caveat: Option<String>,
     /// The node's program counts requests to the target, and not connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    counts_requests: bool,
+    pub(super) counts_requests: bool,
     /// In a node's report on itself, the only pools that its balancers can serve.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pools: Option<BTreeSet<String>>,
+    pub(super) pools: Option<BTreeSet<String>>,
 }
 
 /// The open requests of the processes that had this node before, by target. A missing target is unknown.
@@ -104,7 +104,14 @@ pub(crate) struct Drained {
     serves: BTreeSet<Arc<str>>,
     /// Whether the program has asked for a target since it is drained.
     asked: Arc<Views<AtomicBool>>,
-    locals: Arc<Locals>,
+    pub(crate) locals: Locals,
+    /// The drains that this node does not obey, each with the reason.
+    holds: BTreeMap<Arc<str>, String>,
+    /// The draining targets whose local load may have changed, and whether all may have.
+    uncounted: BTreeSet<Arc<str>>,
+    are_all_uncounted: bool,
+    /// No order ends, and no period of `uses`, before this time.
+    due: Option<Moment>,
     /// When changed connection counts are reported next.
     counted_at: Option<Moment>,
     /// When the program's unused counters are forgotten next.
@@ -137,7 +144,11 @@ impl Drained {
             uses: BTreeMap::new(),
             serves: BTreeSet::new(),
             asked: Arc::default(),
-            locals: Arc::default(),
+            locals: Locals::default(),
+            holds: BTreeMap::new(),
+            uncounted: BTreeSet::new(),
+            are_all_uncounted: false,
+            due: None,
             counted_at: None,
             swept_at: None,
             earlier: None,
@@ -157,10 +168,6 @@ impl Drained {
 
     pub(crate) fn asked(&self) -> Arc<Views<AtomicBool>> {
         Arc::clone(&self.asked)
-    }
-
-    pub(crate) fn locals(&self) -> Arc<Locals> {
-        Arc::clone(&self.locals)
     }
 
     /// The keys of the orders in force for a target.
@@ -191,7 +198,7 @@ impl Drained {
         let Some(order) = self.newest(target) else { return false };
         self.note_use(target, changes);
         let apart = self.reported(target).apart;
-        let held = self.locals.hold(target);
+        let held = self.holds.get(target).cloned();
         let progress = Progress {
             order: Some(order),
             open,
@@ -206,30 +213,50 @@ impl Drained {
         true
     }
 
-    /// Handles a change of the local load on one target, or on all. A mere change of count waits until it `is_due`.
-    pub(crate) fn note_locals(
+    /// Notes a change of the local load on one target, or on all.
+    pub(crate) fn note_locals(&mut self, target: Option<&str>) {
+        match target {
+            Some(target) => {
+                self.uncounted.extend(self.orders.get_key_value(target).map(|(key, _)| Arc::clone(key)))
+            }
+            None => self.are_all_uncounted = true,
+        }
+    }
+
+    pub(crate) fn set_hold(&mut self, target: &Arc<str>, why: Option<&str>) {
+        let before = match why {
+            Some(why) => self.holds.insert(Arc::clone(target), why.into()),
+            None => self.holds.remove(target),
+        };
+        if before.as_deref() != why {
+            self.note_locals(Some(target));
+        }
+    }
+
+    /// Reports progress where the load or the orders have changed. A fleet calls this last in each step.
+    pub(crate) fn report_loads(
         &mut self,
-        target: Option<&str>,
-        is_due: bool,
+        program: &ProgramLoad,
         now: Moment,
         changes: &mut Changes<DrainView>,
     ) {
-        if self.locals.program.is_counting() {
+        if self.swept_at.take_if(|at| *at <= now).is_some() {
+            program.sweep();
+        }
+        if program.is_counting() {
             self.swept_at.get_or_insert(now + SWEEP);
         }
-        if target.is_none()
-            && let Some(outlasts) = self.locals.outlasts_node()
-        {
-            let pools = self.locals.only_pools();
-            let of_node = Progress { outlasts, apart: !outlasts, pools, ..Progress::default() };
-            if self.reported(OF_NODE) != of_node {
+        let is_due = self.counted_at.take_if(|at| *at <= now).is_some();
+        if is_due || self.are_all_uncounted {
+            self.are_all_uncounted = false;
+            self.uncounted.extend(self.orders.keys().cloned());
+            let of_node = self.locals.of_node(program);
+            if self.locals.is_announced && self.reported(OF_NODE) != of_node {
                 self.progress.report(OF_NODE, &of_node, None);
             }
         }
-        let ordered = self.orders.keys().filter(|ordered| target.is_none_or(|target| ***ordered == *target));
-        let ordered: Vec<_> = ordered.cloned().collect();
-        for target in ordered {
-            if self.report_load(&target, is_due, now) {
+        while let Some(target) = self.uncounted.pop_first() {
+            if self.report_load(&target, program, is_due, now) {
                 self.look(&target, changes);
             } else {
                 // A balancer's reason can change while the node's report stays the same.
@@ -238,7 +265,12 @@ impl Drained {
         }
     }
 
-    pub(super) fn note_earlier(&mut self, load: Option<EarlierLoad>, changes: &mut Changes<DrainView>) {
+    #[cfg(unix)]
+    pub(in crate::lb) fn note_earlier(
+        &mut self,
+        load: Option<EarlierLoad>,
+        changes: &mut Changes<DrainView>,
+    ) {
         if load == self.earlier {
             return;
         }
@@ -270,38 +302,30 @@ impl Drained {
         }
     }
 
-    /// Reports progress from the local load, if that is counted. Returns whether the report changed.
-    fn report_load(&mut self, target: &Arc<str>, is_due: bool, now: Moment) -> bool {
+    /// Reports progress from the local load, and returns whether that has changed. A mere change of count waits until it
+    /// `is_due`.
+    fn report_load(&mut self, target: &Arc<str>, program: &ProgramLoad, is_due: bool, now: Moment) -> bool {
         let Some(order) = self.newest(target) else { return false };
-        let load = self.locals.stand(target, &self.orders[target][&order].order);
+        let load = self.locals.progress(target, &self.orders[target][&order].order, program);
         let order = Some(order);
-        let held = self.locals.hold(target);
+        let held = self.holds.get(target).cloned();
         let reported = self.reported(target);
         let (progress, used) = match load {
-            LocalLoad::Unknown if reported.apart || (held.is_none() && reported.held.is_none()) => {
-                return false;
-            }
+            None if reported.apart || (held.is_none() && reported.held.is_none()) => return false,
             // The hold has ended. The program now reports for itself, or shows that it lacks the target.
-            LocalLoad::Unknown if held.is_none() => (Progress::default(), self.first_use(target, now)),
-            LocalLoad::Unknown => {
-                (Progress { order, held, open: reported.open, ..Progress::default() }, Use::Has)
-            }
-            LocalLoad::HasNot => (Progress { order, apart: true, ..Progress::default() }, Use::HasNot),
-            LocalLoad::Has { open, answer } => {
-                let done = answer == DrainAnswer::Drained && held.is_none();
-                let unknown =
-                    if let DrainAnswer::Unknown { because } = answer { Some(because) } else { None };
-                let old_worker = self.locals.note_on(target, |view| &view.old_workers);
-                let caveat = self.locals.note_on(target, |view| &view.caveats);
-                let counted = Progress { order, open, done, outlasts: !done, ..Progress::default() };
-                let counts_requests = done && self.locals.program.counted(target).is_some();
-                (Progress { held, unknown, old_worker, caveat, counts_requests, ..counted }, Use::Has)
+            None if held.is_none() => (Progress::default(), self.first_use(target, now)),
+            None => (Progress { order, held, open: reported.open, ..Progress::default() }, Use::Has),
+            Some(load) if load.apart => (Progress { order, ..load }, Use::HasNot),
+            Some(load) => {
+                let done = load.done && held.is_none();
+                let counts_requests = done && load.counts_requests;
+                (Progress { order, held, done, outlasts: !done, counts_requests, ..load }, Use::Has)
             }
         };
-        self.uses.insert(Arc::clone(target), used);
+        self.set_use(target, used);
         let is_other_count =
             reported != progress && reported == Progress { open: reported.open, ..progress.clone() };
-        // A hold ends under another table's lock, from where this table cannot be called.
+        // Requests to a held target go on, and their count is not announced.
         if progress.open > 0 || is_other_count || progress.held.is_some() {
             self.counted_at.get_or_insert(now + COUNT);
         }
@@ -401,17 +425,18 @@ impl Drained {
         let deadline = if name.is_empty() { None } else { order.drain.deadline };
         let ends = known_end.or(deadline.map(|deadline| now + deadline));
         orders.insert(name.into(), Stored { order, version: record.version, reading: self.reading, ends });
+        self.due = self.due.into_iter().chain(ends).min();
         if !self.uses.contains_key(&target) {
-            let used = self.first_use(&target, now);
             self.asked.set(&target, Some(&Arc::default()));
-            self.uses.insert(Arc::clone(&target), used);
+            self.set_use(&target, self.first_use(&target, now));
         }
-        // The hook decides whether this node obeys, and closes the gate. A request that passed it before is counted by then.
-        if self.locals.decides_first.load(SeqCst) {
-            self.look(&target, changes);
-        }
-        self.report_load(&target, true, now);
         self.look(&target, changes);
+        self.uncounted.insert(target);
+    }
+
+    fn set_use(&mut self, target: &Arc<str>, used: Use) {
+        self.due = self.due.into_iter().chain(used.due()).min();
+        self.uses.insert(Arc::clone(target), used);
     }
 
     fn first_use(&self, target: &str, now: Moment) -> Use {
@@ -433,6 +458,7 @@ impl Drained {
         let mut used = None;
         if self.orders.get(target).is_some_and(BTreeMap::is_empty) {
             self.orders.remove(target);
+            self.uncounted.remove(target);
             self.asked.set(target, None);
             used = self.uses.remove(target);
         }
@@ -640,22 +666,18 @@ impl TableLogic for Drained {
     }
 
     fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
-        if self.counted_at.is_some_and(|at| at <= now) {
-            self.counted_at = None;
-            self.note_locals(None, true, now, changes);
-        }
-        if self.swept_at.is_some_and(|at| at <= now) {
-            self.swept_at = Some(now + SWEEP);
-            self.locals.program.sweep();
+        if self.due.is_none_or(|due| now < due) {
+            return;
         }
         self.note_uses(now, changes);
         self.end_orders(|stored| stored.ends.is_some_and(|ends| ends <= now), BTreeSet::new(), changes);
+        let watched = self.uses.values().copied().filter_map(Use::due);
+        let ends = self.orders.values().flat_map(BTreeMap::values).filter_map(|stored| stored.ends);
+        self.due = watched.chain(ends).min();
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let watched = self.uses.values().copied().filter_map(Use::due);
-        let ends = self.orders.values().flat_map(BTreeMap::values).filter_map(|stored| stored.ends);
-        watched.chain(ends).chain(self.counted_at).chain(self.swept_at).min()
+        [self.due, self.counted_at, self.swept_at].into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {

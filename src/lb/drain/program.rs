@@ -47,7 +47,7 @@ fn set_seldom(flag: &AtomicBool, value: bool) {
 }
 
 #[derive(Default)]
-pub(in crate::lb) struct ProgramLoad {
+pub(crate) struct ProgramLoad {
     counts: Views<Count>,
     /// The program counts its requests.
     is_counting: AtomicBool,
@@ -117,7 +117,7 @@ impl ProgramLoad {
         is_known.then(|| self.counted(target).unwrap_or(0))
     }
 
-    pub(super) fn all(&self) -> BTreeMap<String, u64> {
+    pub(in crate::lb) fn all(&self) -> BTreeMap<String, u64> {
         self.counts.all().into_iter().map(|(target, count)| (target, count.open.load(SeqCst))).collect_map()
     }
 

@@ -161,7 +161,7 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn cannot_save(&self) -> bool {
-        self.0.steering.driver().is_some_and(|driver| driver.save_fault().is_some())
+        self.0.driver().is_some_and(|driver| driver.save_fault().is_some())
     }
 
     pub(crate) fn has_no_balancer(&self) -> bool {

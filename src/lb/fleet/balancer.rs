@@ -31,61 +31,63 @@ pub struct Balancer {
 
 impl Balancer {
     pub(super) fn new(fleet: &Arc<Inner>, name: &str) -> Self {
-        let name = fleet.drains.locals().add(name);
-        fleet.drains.note_locals(None);
+        let name = fleet.change_locals(|locals| locals.add(name));
         Self { fleet: Arc::clone(fleet), name }
+    }
+
+    /// Edits the balancer's report, as one step of the fleet.
+    fn update(&self, edit: impl FnOnce(&mut BalancerView)) {
+        self.fleet.change_locals(|locals| {
+            if let Some(report) = locals.balancers.get_mut(&self.name) {
+                edit(Arc::make_mut(report));
+            }
+        });
     }
 
     /// Reports the balancer's current load on all its backends, replacing the previous report.
     pub fn report(&self, carried: BTreeMap<String, Carried>) {
-        let is_news = self.fleet.drains.locals().update(&self.name, |balancer| {
+        self.update(|balancer| {
             balancer.carried = carried;
             if balancer.is_silent {
                 balancer.fault = None; // it was the reason for the silence
             }
             balancer.is_silent = false;
         });
-        if is_news {
-            self.fleet.drains.note_locals(None);
-        }
     }
 
     /// Replaces all that was reported of the balancer, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
-        let is_news = self.fleet.drains.locals().replace(&self.name, view);
-        if is_news {
-            self.fleet.note_unused();
-            self.fleet.drains.note_locals(None);
+        if self.fleet.reports().get(&self.name).is_none_or(|last| **last != view) {
+            self.fleet.change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
         }
     }
 
     /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last report stays.
     pub fn report_part(&self, part: BalancerView) {
-        self.fleet.drains.locals().amend(&self.name, part);
-        self.fleet.note_unused();
-        self.fleet.drains.note_locals(None);
+        self.fleet.change_reports(|reports| {
+            if let Some(report) = reports.get_mut(&self.name) {
+                Arc::make_mut(report).amend(part);
+            }
+        });
     }
 
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.
     pub fn report_unreachable(&self) {
-        let is_news = self.fleet.drains.locals().update(&self.name, |balancer| balancer.is_silent = true);
-        if is_news {
-            self.fleet.drains.note_locals(None);
-        }
+        self.update(|balancer| balancer.is_silent = true);
     }
 
     /// Reports that nothing can be said of the balancer's backends, and why. Their drains wait for the next report.
     pub fn report_silence(&self, fault: BalancerStatus) {
-        let is_news = self.fleet.drains.locals().silence(&self.name, fault);
-        if is_news {
-            self.fleet.drains.note_locals(None);
-        }
+        self.update(|balancer| {
+            balancer.is_silent = true;
+            balancer.fault = Some(fault);
+        });
     }
 
     /// Returns the balancer's answer on a drain, by its last report; `None` if it does not have that backend.
     #[must_use]
     pub fn answer(&self, backend: impl AsRef<str>) -> Option<DrainAnswer> {
-        self.fleet.drains.locals().answer(&self.name, backend.as_ref())
+        self.fleet.reports().get(&self.name)?.answer(backend.as_ref())
     }
 
     /// Makes each node's [`Fleet::everywhere`](super::Fleet::everywhere) wait for a fresh report. A balancer whose
@@ -109,12 +111,12 @@ impl Balancer {
 
     /// Reports all manual settings on the balancer that differ from the fleet's state: one readable line per backend.
     pub fn report_overrides(&self, differences: BTreeMap<String, String>) {
-        self.fleet.drains.locals().update(&self.name, |balancer| balancer.differs = differences);
+        self.update(|balancer| balancer.differs = differences);
     }
 
     /// Reports all backends that the balancer cannot use although they are ready, each with the reason.
     pub fn report_unusable(&self, unusable: BTreeMap<String, String>) {
-        self.fleet.drains.locals().update(&self.name, |balancer| balancer.unusable = unusable);
+        self.update(|balancer| balancer.unusable = unusable);
     }
 
     /// Reports the backends of the balancer's own configuration, by pool and name, so that the
@@ -152,9 +154,7 @@ impl Balancer {
 impl Drop for Balancer {
     fn drop(&mut self) {
         self.fleet.configure(&self.name, BTreeMap::new());
-        self.fleet.drains.locals().remove(&self.name);
-        self.fleet.note_unused();
-        self.fleet.drains.note_locals(None);
+        self.fleet.change_reports(|reports| reports.remove(&self.name));
     }
 }
 
@@ -177,7 +177,6 @@ mod tests {
         let balancer = fleet.balancer("haproxy");
         balancer.report_silence(BalancerStatus::new(BalancerCondition::Unreachable, "no socket"));
         balancer.report(BTreeMap::new());
-        let statuses = balancer.fleet.drains.locals().each(BalancerView::status);
-        assert_eq!(statuses["haproxy"], BalancerStatus::default());
+        assert_eq!(balancer.fleet.reports()["haproxy"].status(), BalancerStatus::default());
     }
 }

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, atomic::Ordering::SeqCst};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Fleet, Inner};
+use super::{Fleet, Inner, state::FleetState};
 use crate::lb::drain::PROGRAM;
 use crate::lb::network;
 use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken};
 use crate::lb::{Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember};
-use crate::{Error, Options, Value, types::built_in::BuiltIn};
+use crate::{Error, Options, Value};
 
 /// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that fails its checks.
 const WAIVER_LASTS: Duration = Duration::from_secs(600);
@@ -21,8 +21,9 @@ impl Fleet {
     /// is frozen. A balancer should take its backends from here.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
-        let all = self.0.shown.steered.all().into_iter();
-        all.filter_map(|(name, steered)| Some((name, steered.entry.as_deref()?.clone()))).collect()
+        let all = self.0.look(FleetState::snapshot).rows.into_iter();
+        all.filter_map(|(name, row)| Some((name.to_string(), row.steered.entry.as_deref()?.clone())))
+            .collect()
     }
 
     /// Declares the pools of the program's own configuration, by name, so that the [floor](crate::lb::FloorRules)
@@ -60,7 +61,7 @@ impl Fleet {
         taken: &[(String, Option<String>)],
         removed: &[(String, Option<String>)],
     ) -> Vec<PoolMargin> {
-        self.0.steering.look(|steering| steering.margins_of(taken, removed))
+        self.0.steering(|steering| steering.margins_of(taken, removed))
     }
 
     /// The margins of those pools that a balancer of this node has.
@@ -80,13 +81,13 @@ impl Fleet {
             return BTreeSet::new();
         }
         let mut lacking = BTreeSet::new();
-        self.0.steering.look(|steering| {
+        self.0.steering(|steering| {
             let listed = steering.pools.iter().filter(|(_, pool)| pool.unlisted == BackendCounts::default());
             lacking.extend(listed.map(|(name, _)| name.clone()).filter(|name| !name.is_empty()));
         });
-        for pools in self.0.drains.locals().each(|view| view.pools.clone()).into_values() {
+        for report in self.0.reports().values() {
             // A balancer whose pools are unknown may have any.
-            let Some(pools) = pools else { return BTreeSet::new() };
+            let Some(pools) = &report.pools else { return BTreeSet::new() };
             lacking.retain(|pool| !pools.contains(pool));
         }
         lacking
@@ -95,9 +96,11 @@ impl Fleet {
     /// The last report of each balancer of this node, by name. The program's own requests are listed under `program`.
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
-        let mut all = self.0.drains.locals().all();
-        if let Some(program) = all.get_mut(PROGRAM) {
-            self.add_unused_of_program(program);
+        let reports = self.0.reports().into_iter();
+        let mut all: BTreeMap<_, _> =
+            reports.map(|(name, report)| (name, Arc::unwrap_or_clone(report))).collect();
+        if self.0.requests.program.is_counting() {
+            all.insert(PROGRAM.into(), self.report_of_program());
         }
         for view in all.values_mut() {
             if view.fault.is_none() {
@@ -107,21 +110,7 @@ impl Fleet {
         all
     }
 
-    /// The status of each external balancer of this node, and the pools that it can use.
-    #[cfg_attr(
-        not(all(feature = "control", unix)),
-        expect(dead_code, reason = "only the control socket asks")
-    )]
-    pub(super) fn balancer_statuses(&self) -> BTreeMap<String, (BalancerStatus, Option<BTreeSet<String>>)> {
-        let own = self.own_status();
-        let status = |view: &BalancerView| match &own {
-            Some(own) if view.fault.is_none() => own.clone(),
-            _ => view.status(),
-        };
-        self.0.drains.locals().each(|view| (status(view), view.pools.clone()))
-    }
-
-    fn own_status(&self) -> Option<BalancerStatus> {
+    pub(super) fn own_status(&self) -> Option<BalancerStatus> {
         if self.is_frozen() {
             Some(BalancerStatus::new(BalancerCondition::Frozen, "its node is frozen, and ignores the fleet"))
         } else if self.is_observing() {
@@ -135,7 +124,7 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
-        self.0.steering.look(|steering| {
+        self.0.steering(|steering| {
             steering
                 .pool_sizes()
                 .map(|(pool, size)| (pool.clone(), (size, steering.in_use(pool).count())))
@@ -146,7 +135,7 @@ impl Fleet {
     /// The pools that have backends, but none that takes requests at this node.
     #[must_use]
     pub fn empty_pools(&self) -> Vec<String> {
-        self.0.steering.look(|steering| {
+        self.0.steering(|steering| {
             let pools = steering.pool_sizes().map(|(pool, _)| pool);
             pools.filter(|pool| steering.in_use(pool).next().is_none()).cloned().collect()
         })
@@ -164,12 +153,12 @@ impl Fleet {
 
     /// Lets a backend leave its pool at all nodes, even below their floor.
     pub(crate) fn waive_floor(&self, name: &str) -> Result<(), Error> {
-        let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
+        let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let value = Value::encode(&true)?;
         let options = Options { ttl: Some(WAIVER_LASTS), urgent: true };
-        let written = driver.write_record(&BuiltIn::FloorWaiver.state_type(), name, value, options);
+        let written = driver.write_record(&Steering::WAIVERS, name, value, options);
         written.ok_or(Error::NotRunning)??;
-        self.0.steering.act(|steering, now, changes| steering.waive(name, true, now, changes));
+        self.0.step(|state, now| state.steering.waive(name, true, now));
         Ok(())
     }
 
@@ -182,9 +171,7 @@ impl Fleet {
         if !networks.is_empty() {
             let name = Arc::from(name.as_ref());
             let outside = if allowed.is_empty() { resolved.first().copied() } else { None };
-            self.0
-                .steering
-                .act(|steering, now, changes| steering.learn(&name, Fact::Resolved(outside), now, changes));
+            self.0.step(|state, now| state.steering.learn(&name, Fact::Resolved(outside), now));
         }
         allowed
     }
@@ -208,7 +195,6 @@ impl Fleet {
     /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The node is frozen all
     /// the same, but a restart would thaw it.
     pub fn freeze(&self) -> Result<bool, Error> {
-        self.0.drains.locals().decides_first.store(true, SeqCst);
         self.0.set_frozen(true)
     }
 
@@ -224,7 +210,7 @@ impl Fleet {
     /// Whether this node is [frozen](Self::freeze).
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.0.steering.look(Steering::is_frozen)
+        self.0.steering(Steering::is_frozen)
     }
 
     /// Whether this node [only observes](super::FleetRules::observe).
@@ -238,27 +224,19 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
-        self.0.steering.look(|steering| steering.excluded_by_health(pool, servers))
+        self.0.steering(|steering| steering.excluded_by_health(pool, servers))
     }
 }
 
 impl Inner {
     pub(super) fn configure(&self, balancer: &str, pools: Pools) {
-        if !self.steering.look(|steering| steering.is_configured(balancer, &pools)) {
-            self.steering.act(|steering, now, changes| steering.configure(balancer, pools, now, changes));
+        if !self.steering(|steering| steering.is_configured(balancer, &pools)) {
+            self.step(|state, now| state.steering.configure(balancer, pools, now));
         }
     }
 
-    pub(super) fn note_may_hold(&self) {
-        let may_hold = self.local.observe || self.steering.look(Steering::may_deviate);
-        self.drains.locals().decides_first.store(may_hold || self.local.is_program, SeqCst);
-    }
-
     fn set_frozen(&self, is_frozen: bool) -> Result<bool, Error> {
-        let is_change =
-            self.steering.act(|steering, now, changes| steering.set_frozen(is_frozen, now, changes));
-        self.note_may_hold();
-        self.drains.note_locals(None);
+        let is_change = self.step(|state, now| state.steering.set_frozen(is_frozen, now));
         if let Some(file) = &self.memory {
             file.save()?;
         }

@@ -1,66 +1,28 @@
 //! Logs at `debug` when this node sets a backend aside or does not follow the fleet on it, and when that ends.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-
-use crate::NodeId;
+use super::{state::FleetState, view::BackendStanding};
 use crate::lb::{BackendState, BackendView, Hold};
-use crate::util::{debug_log, sync::lock};
+use crate::{NodeId, util::debug_log};
 
-/// The last logged decision on each backend that is not simply in use.
-pub(super) struct BackendLog {
-    me: NodeId,
-    /// The node only observes, so its decisions have no effect.
-    observes: bool,
-    logged: Mutex<BTreeMap<Arc<str>, BackendDecision>>,
-}
-
-/// The parts of a backend's view whose change makes a line. Its reason is none of them, since that has counts.
-#[derive(Default, PartialEq, Eq)]
-struct BackendDecision {
-    state: BackendState,
-    held: Option<Hold>,
-    down_in: Vec<String>,
-}
-
-impl BackendLog {
-    pub(super) fn new(me: NodeId, observes: bool) -> Self {
-        Self { me, observes, logged: Mutex::default() }
+pub(super) fn note(state: &FleetState, name: &str, old: &BackendStanding, new: &BackendStanding) {
+    if !debug_log::is_on() {
+        return;
     }
-
-    /// Logs the changes in the decision on a backend since the last call. Calls `view` only if debug lines are on.
-    pub(super) fn note(&self, name: &Arc<str>, view: impl FnOnce() -> BackendView) {
-        let old = lock(&self.logged).remove(name).unwrap_or_default();
-        if !debug_log::is_on() {
-            return;
-        }
-        let view = view();
-        let new = BackendDecision::of(&view);
-        let has_changed = new != old;
-        if new != BackendDecision::default() {
-            lock(&self.logged).insert(Arc::clone(name), new);
-        }
-        if has_changed {
-            let me = self.me.clone();
-            let observes = self.observes;
-            debug_log::after_locks(move || log_changes(&me, observes, &old, &view));
-        }
+    let mut views = [old, new].map(|row| row.view(name, state.health.judge()));
+    for view in views.iter_mut().filter(|view| view.state == BackendState::Drained) {
+        view.state = BackendState::Draining; // the progress of a drain has its own lines
     }
+    let me = state.me.clone();
+    let observes = state.steering.rules.observe;
+    debug_log::after_locks(move || log_changes(&me, observes, &views[0], &views[1]));
 }
 
-impl BackendDecision {
-    fn of(view: &BackendView) -> Self {
-        // The progress of a drain has its own lines.
-        let state = if view.state == BackendState::Drained { BackendState::Draining } else { view.state };
-        Self { state, held: view.held.clone(), down_in: view.down_in.clone() }
-    }
-}
-
-fn log_changes(node: &NodeId, observes: bool, old: &BackendDecision, view: &BackendView) {
-    let BackendDecision { state, held, down_in } = BackendDecision::of(view);
+/// A changed reason makes no line, since it has counts.
+fn log_changes(node: &NodeId, observes: bool, old: &BackendView, view: &BackendView) {
+    let BackendView { state, ref held, ref down_in, .. } = *view;
     let backend = &view.name;
     let only_observes = observes.then_some(true);
-    if state != old.state || down_in != old.down_in {
+    if state != old.state || *down_in != old.down_in {
         if state != BackendState::Ready {
             tracing::debug!(
                 target: "phalanx::lb::fleet",
@@ -84,7 +46,7 @@ fn log_changes(node: &NodeId, observes: bool, old: &BackendDecision, view: &Back
             );
         }
     }
-    if held == old.held {
+    if *held == old.held {
         return;
     }
     if let Some(Hold { why, .. }) = held {

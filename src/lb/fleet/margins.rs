@@ -179,7 +179,7 @@ impl Fleet {
 
     /// The servers that these selectors mean at this node's balancers, with all others of the same names.
     pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
-        self.0.drains.locals().servers(selectors)
+        self.0.look(|state| state.drains.locals.servers(selectors))
     }
 
     /// Whether the search for these selectors' servers takes a question to another node.
@@ -215,22 +215,26 @@ impl Fleet {
         }
         let mut listed: ListedPools =
             losses.iter().map(|(pool, _)| (pool.clone(), BTreeMap::new())).collect();
-        let drains = self.0.drains.all();
-        self.0.backends.select(|name, listing| {
-            listing.entry.address.as_ref()?; // without an address, no balancer has the backend
-            for pool in pools_of(&listing.entry) {
-                let Some(members) = listed.get_mut(pool) else { continue };
-                let state = if listing.is_off() || drains.contains_key(name) {
-                    StateInPool::Ordered
-                } else if self.0.shown.steered.get(name).is_some_and(|steered| steered.awaits_check) {
-                    StateInPool::Idle
-                } else {
-                    StateInPool::Working
-                };
-                let is_taken = state != StateInPool::Ordered && losses.contains(&(pool.into(), name.into()));
-                members.insert(name.into(), (state, is_taken));
+        self.0.look(|fleet| {
+            // Without an address, no balancer has the backend.
+            for (name, listing) in
+                fleet.list.listings().filter(|(_, listing)| listing.entry.address.is_some())
+            {
+                for pool in pools_of(&listing.entry) {
+                    let Some(members) = listed.get_mut(pool) else { continue };
+                    let row = fleet.row(name);
+                    let state = if listing.is_off() || row.drain.is_some() {
+                        StateInPool::Ordered
+                    } else if row.steered.awaits_check {
+                        StateInPool::Idle
+                    } else {
+                        StateInPool::Working
+                    };
+                    let is_taken =
+                        state != StateInPool::Ordered && losses.contains(&(pool.into(), name.into()));
+                    members.insert(name.into(), (state, is_taken));
+                }
             }
-            None::<()>
         });
         listed
     }
@@ -243,7 +247,7 @@ impl Fleet {
             let view = self.look(name);
             let is_moved = removed.contains(&(name, Some(pool)));
             let has_passed = view.health.verdict == HealthStatus::Healthy && !is_moved;
-            let works = has_passed || !self.0.steering.look(|steering| steering.is_checked(pool));
+            let works = has_passed || !self.0.steering(|steering| steering.is_checked(pool));
             if works
                 && view.drain.is_none()
                 && matches!(view.state, BackendState::Ready | BackendState::Disabled)

@@ -1,89 +1,95 @@
 //! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and restores it.
 
-use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
+use std::{io, path::Path, path::PathBuf, time::Duration};
 
-use crate::lb::steering::{Memory, Steering};
-use crate::lb::table::{AttachedTable, Changes, TableHandle};
+use tokio::{sync::watch, time::timeout};
+
+use super::running::RunningFleet;
+use crate::lb::{steering::Memory, table::TableHost};
 use crate::util::{files, sync::lock};
-use crate::{Cluster, Error, Subscription, driver::ANY_RECORD, types::error::OneLine};
+use crate::{Error, driver::Threads, types::error::OneLine};
+
+/// A write that has failed is repeated after this long.
+const RETRY: Duration = Duration::from_secs(2);
 
 pub(super) struct MemoryFile {
     path: PathBuf,
-    steering: TableHandle<Steering>,
-    /// Locked while writing.
-    last_save: Mutex<LastSave>,
+    host: Arc<TableHost<RunningFleet>>,
+    /// The revision that the file has. Locked while writing.
+    saved: Mutex<Option<u64>>,
 }
 
-/// The result of the last attempt to write the file.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum LastSave {
-    #[default]
-    Never,
-    /// The file has this revision of the memory.
-    Revision(u64),
-    Failed,
-}
-
-/// Attaches the steering, which resumes from the file if there is one.
-pub(super) fn attach(
-    cluster: &Cluster,
-    mut steering: Steering,
-    path: Option<PathBuf>,
-) -> Result<(AttachedTable<Steering>, Option<Arc<MemoryFile>>), Error> {
-    let Some(path) = path else { return Ok((AttachedTable::attach(cluster, steering, ANY_RECORD)?, None)) };
-    let decode = |bytes: Vec<u8>| Memory::decode(&bytes).map_err(io::Error::other);
-    match files::read(&path).and_then(decode) {
-        Ok(memory) => steering.restore(memory, std::time::Duration::ZERO, &mut Changes::new(false)),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+pub(super) fn read(path: &Path) -> Result<Option<Memory>, Error> {
+    match files::read(path).and_then(|bytes| Memory::decode(&bytes).map_err(io::Error::other)) {
+        Ok(memory) => Ok(Some(memory)),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
         Err(error) => {
             let remedy = "correct its rights, or remove it: the node then thaws and applies the floor to all orders anew";
-            return Err(Error::file("read", &path, error, remedy));
+            Err(Error::file("read", path, error, remedy))
         }
     }
-    let table = AttachedTable::attach(cluster, steering, ANY_RECORD)?;
-    let file = MemoryFile { path, steering: table.handle(), last_save: Mutex::default() };
-    Ok((table, Some(Arc::new(file))))
+}
+
+/// Saves after each change, so that no step waits for the disk. `saved` is `None` while there is no file.
+async fn keep_saving(
+    file: Weak<MemoryFile>,
+    mut revisions: watch::Receiver<Option<u64>>,
+    mut saved: Option<u64>,
+) {
+    let mut has_failed = false;
+    loop {
+        let changed =
+            async { revisions.wait_for(|revision| *revision != saved).await.map(|revision| *revision) };
+        let next =
+            if has_failed { timeout(RETRY, changed).await.unwrap_or(Ok(saved)) } else { changed.await };
+        let (Ok(next), Some(file)) = (next, file.upgrade()) else { return };
+        saved = next;
+        let fault = Threads::unblock(move || file.save().err()).await.flatten();
+        if let Some(error) = &fault
+            && !has_failed
+        {
+            tracing::warn!(
+                error = %OneLine(error),
+                advice = "let the node write to that directory, or a restart thaws it",
+                "the obeyed and held orders cannot be saved"
+            );
+        }
+        has_failed = fault.is_some();
+    }
 }
 
 impl MemoryFile {
-    /// Saves after each change, on the thread of the subscription, so that no table waits for the disk.
-    pub(super) fn follow(self: &Arc<Self>, steering: &AttachedTable<Steering>) -> Subscription {
-        let file = Arc::downgrade(self);
-        steering.subscribe(move |_| {
-            let Some(file) = file.upgrade() else { return };
-            let had_failed = *lock(&file.last_save) == LastSave::Failed;
-            if let Err(error) = file.save()
-                && !had_failed
-            {
-                tracing::warn!(
-                    error = %OneLine(&error),
-                    advice = "let the node write to that directory, or a restart thaws it",
-                    "the obeyed and held orders cannot be saved"
-                );
-            }
-        })
+    pub(super) fn start(
+        path: PathBuf,
+        host: &Arc<TableHost<RunningFleet>>,
+        threads: &Threads,
+    ) -> Result<Arc<Self>, Error> {
+        let revisions = host.look(|fleet| fleet.revisions.subscribe());
+        // A restored memory has the revision 0.
+        let saved = path.exists().then_some(0);
+        let file = Arc::new(Self { path, host: Arc::clone(host), saved: Mutex::default() });
+        let saving = keep_saving(Arc::downgrade(&file), revisions, saved);
+        threads.run_task(Box::pin(saving)).map_err(|source| Error::NoThread { source })?;
+        Ok(file)
     }
 
     /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
-        let mut last_save = lock(&self.last_save);
-        let news = self.steering.look(|steering| {
-            let revision = steering.revision();
-            if *last_save == LastSave::Revision(revision) {
-                None
-            } else {
-                Some((revision, steering.memory()))
-            }
-        });
-        let Some((revision, memory)) = news else { return Ok(()) };
+        let mut saved = lock(&self.saved);
+        let (revision, memory) =
+            self.host.look(|fleet| (fleet.state.steering.revision(), fleet.state.steering.memory()));
+        if revision.is_some() && revision == *saved {
+            return Ok(());
+        }
         let written = match memory {
             Some(memory) => self.write(&memory.encode()),
             None if self.path.exists() => files::remove(&self.path),
             None => Ok(()),
         };
-        *last_save = if written.is_ok() { LastSave::Revision(revision) } else { LastSave::Failed };
+        *saved = if written.is_ok() { revision } else { None };
         written.map_err(|error| {
             Error::file("write", &self.path, error, "check the directory's rights and free space")
         })

@@ -1,6 +1,7 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
-//! `views` combines the tables, and `readiness` says whether they can be trusted. `gate` and `requests` serve the request
+//! `state` is the state machine, `running` performs its effects, and `view` and `published` are for readers. `custom_rule`
+//! runs a program's rule of health, and `readiness` says whether the state can be trusted. `gate` and `requests` serve the request
 //! path. `pools` feeds the program's pools, for which `host_names` resolves host names. `balancer` reports an external
 //! balancer's load, `peer_queries` queries it, and `recount` has balancers count for such a query. `local_policy` has the
 //! floor, freezing and the allowed networks, and `memory_file` saves their state. `unused` has the backends that get no
@@ -12,6 +13,7 @@
 #[cfg(all(feature = "control", unix))]
 mod all_records;
 mod balancer;
+mod custom_rule;
 mod gate;
 #[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
 mod host_names;
@@ -24,6 +26,7 @@ mod memory_file;
 mod own_record;
 mod peer_queries;
 mod pools;
+mod published;
 mod readiness;
 mod recount;
 #[cfg(unix)]
@@ -31,12 +34,16 @@ mod replaced_process;
 #[cfg(feature = "metrics")]
 mod reporting;
 mod requests;
+mod running;
 #[cfg(all(feature = "control", unix))]
 mod saving;
 #[cfg(all(feature = "control", unix))]
 mod shares;
+pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 mod unused;
-mod views;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -47,6 +54,7 @@ use std::{fmt, path::PathBuf, time::Duration};
     allow(unreachable_pub, reason = "only the agent is outside the crate")
 )]
 pub use self::host_names::Names;
+use self::running::{RequestPath, RunningFleet};
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::{
     all_records::{BalancerRecords, MemberRecord},
@@ -56,18 +64,23 @@ pub use self::{
     balancer::Balancer,
     recount::{LoadQueries, LoadQuery},
     requests::Open,
-    views::{BackendState, BackendView},
+    view::{BackendState, BackendView},
 };
-use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, views::FleetViews};
-use super::live_nodes::has_tables;
+use self::{custom_rule::CustomVerdicts, memory_file::MemoryFile, pools::HostResolver, recount::OnDemand};
+use self::{
+    state::{FleetSnapshot, FleetState},
+    view::BackendStanding,
+};
+use super::live_nodes::{ABSENCE, Moment, has_tables};
 use super::steering::{Steering, SteeringRules};
-use super::table::AttachedTable;
+use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
-    Backends, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, DrainView, Drains, FloorRules,
-    HealthRules, HealthTable, IpNetwork, validate,
+    Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, DrainView,
+    Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends, circuit_breaker, drain,
+    health, validate,
 };
-use crate::driver::{Threads, Transition};
-use crate::{Cluster, Error, Subscription, util::sync::lock};
+use crate::driver::{ANY_RECORD, Driver, Threads, Transition};
+use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others are local.
 ///
@@ -184,29 +197,31 @@ impl Default for FleetRules {
 pub struct Fleet(Arc<Inner>);
 
 struct Inner {
+    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
     threads: Arc<Threads>,
     health: HealthTable,
     circuits: CircuitBreakers,
     drains: Drains,
     backends: Backends,
-    steering: AttachedTable<Steering>,
-    shown: Arc<FleetViews>,
+    _waivers: Attachment,
+    host: Arc<TableHost<RunningFleet>>,
+    requests: Arc<RequestPath>,
+    subscribers: TableSubscribers<BackendView>,
     open_for: Duration,
     local: SteeringRules,
     memory: Option<Arc<MemoryFile>>,
     on_demand: OnDemand,
-    unused: Mutex<unused::UnusedBackends>,
     names: OnceLock<Names>,
     resolver: Mutex<HostResolver>,
     #[cfg(unix)]
     succession: Mutex<replaced_process::Succession>,
-    /// The handlers for other nodes' queries, and the writer of the memory file.
+    /// The handlers for other nodes' queries.
     subscriptions: Mutex<Vec<Subscription>>,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.shown.close();
+        self.subscribers.close();
         let subscriptions = std::mem::take(&mut *lock(&self.subscriptions));
         for subscription in subscriptions {
             subscription.unsubscribe();
@@ -216,7 +231,7 @@ impl Drop for Inner {
 
 impl fmt::Debug for Fleet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fleet").field("backends", &self.0.shown.names().len()).finish()
+        f.debug_struct("Fleet").field("backends", &self.names().len()).finish()
     }
 }
 
@@ -234,50 +249,7 @@ impl Fleet {
     /// # Errors
     /// [`Error::InvalidReport`] if a rule is out of range; [`Error::File`] if the memory file cannot be read; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
-        validate::period("the time for which a circuit opens", rules.open_for)?;
-        if let Some(wait) = rules.first_check {
-            validate::period("the wait for a first check", wait)?;
-        }
-        let local = SteeringRules {
-            floors: rules.min_ready,
-            networks: rules.backend_networks,
-            first_check: rules.first_check,
-            observe: rules.observe,
-            is_program: !rules.is_agent,
-            has_no_balancer: rules.has_no_balancer,
-        };
-        let health = HealthTable::attach_with(cluster, rules.health)?;
-        let circuits = CircuitBreakers::attach_with(cluster, rules.circuits)?;
-        let drains = Drains::attach_with(cluster, rules.drains)?;
-        let backends = Backends::attach(cluster)?;
-        let (steering, memory) =
-            memory_file::attach(cluster, Steering::new(local.clone()), rules.memory_file)?;
-        let threads = cluster.driver().threads();
-        let shown = FleetViews::follow(&health, &circuits, &drains, &backends, &steering, &local, threads);
-        let mut subscriptions = Vec::new();
-        if let Some(file) = &memory {
-            subscriptions.push(file.follow(&steering));
-        }
-        let inner = Arc::new(Inner {
-            threads: Arc::clone(threads),
-            subscriptions: Mutex::new(subscriptions),
-            health,
-            circuits,
-            drains,
-            backends,
-            steering,
-            shown,
-            open_for: rules.open_for,
-            local,
-            memory,
-            on_demand: OnDemand::default(),
-            unused: Mutex::default(),
-            names: OnceLock::new(),
-            resolver: Mutex::default(),
-            #[cfg(unix)]
-            succession: Mutex::default(),
-        });
-        inner.note_may_hold();
+        let inner = Arc::new(Inner::attach(cluster, rules)?);
         inner.answer_queries(cluster)?;
         let fleet = Arc::downgrade(&inner);
         cluster.driver().on_transition(move |transition| {
@@ -285,12 +257,14 @@ impl Fleet {
                 fleet.on_transition(transition);
             }
         });
-        // Only now may the fleet confirm a drain: it knows whether a replaced process lives.
-        inner.drains.locals().set_fleet(has_tables(&cluster.local_node().tags));
-        inner.drains.note_locals(None); // orders that were in force before
+        let is_announced = has_tables(&cluster.local_node().tags);
+        inner.change_locals(|locals| {
+            locals.is_fleet = true;
+            locals.is_announced = is_announced;
+        });
         let fleet = Self(inner);
         #[cfg(feature = "metrics")]
-        if !rules.is_agent {
+        if fleet.0.local.is_program {
             fleet.report_with(cluster);
         }
         Ok(fleet)
@@ -343,15 +317,15 @@ impl Fleet {
     /// The names of [all](Self::all) backends, without the cost of their views.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
-        self.0.catch_up();
-        self.0.shown.names()
+        self.0.rows(self.0.look(FleetState::snapshot)).into_keys().collect()
     }
 
     /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread. From this call on, drains
     /// [wait for the program](Self#drains).
     pub fn on_change(&self, callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static) -> Subscription {
         self.0.note_steering();
-        self.look_on(callback)
+        let _kept = self.look_at_changes(); // keeps the baseline up to date meanwhile
+        self.0.subscribers.subscribe(Box::new(callback))
     }
 
     /// Returns a stream of all future changes. From this call on, drains [wait for the program](Self#drains).
@@ -370,48 +344,159 @@ impl Fleet {
 /// Reads for an operator's commands, which send no requests and so hold up no drain.
 impl Fleet {
     pub(crate) fn look(&self, name: impl AsRef<str>) -> BackendView {
-        self.0.catch_up();
-        self.0.shown.view(name.as_ref())
+        let name = name.as_ref();
+        self.0.look(|state| state.row(name)).view(name, self.0.health.judge())
     }
 
     pub(crate) fn look_at_all(&self) -> BTreeMap<String, BackendView> {
-        self.0.catch_up();
-        self.0.shown.all()
-    }
-
-    pub(crate) fn look_on(
-        &self,
-        callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
-    ) -> Subscription {
-        self.0.catch_up();
-        self.0.shown.with_reader(|subscribers| subscribers.subscribe(Box::new(callback)))
+        self.0.views(self.0.look(FleetState::snapshot))
     }
 
     pub(crate) fn look_at_changes(&self) -> ChangeStream<BackendView> {
-        self.0.catch_up();
-        self.0.shown.with_reader(|subscribers| ChangeStream(subscribers.stream(|_| true)))
+        self.0.host.catch_up();
+        self.0.host.act(|fleet, _, _| {
+            if !self.0.subscribers.has_readers() {
+                fleet.views.begin_with(self.0.views(fleet.state.snapshot()));
+            }
+            ChangeStream(self.0.subscribers.stream(|_| true))
+        })
+    }
+}
+
+impl FleetRules {
+    /// Validates the local rules, and resumes from the memory file.
+    fn steering(&self) -> Result<Steering, Error> {
+        validate::period("the time for which a circuit opens", self.open_for)?;
+        if let Some(wait) = self.first_check {
+            validate::period("the wait for a first check", wait)?;
+        }
+        let mut steering = Steering::new(SteeringRules {
+            floors: self.min_ready.clone(),
+            networks: self.backend_networks.clone(),
+            first_check: self.first_check,
+            observe: self.observe,
+            is_program: !self.is_agent,
+            has_no_balancer: self.has_no_balancer,
+        });
+        if let Some(path) = &self.memory_file
+            && let Some(memory) = memory_file::read(path)?
+        {
+            steering.restore(memory, Moment::ZERO);
+        }
+        Ok(steering)
     }
 }
 
 impl Inner {
-    /// Runs the tables' due timers while they have no threads yet.
-    fn catch_up(&self) {
-        self.health.table().catch_up();
-        self.circuits.table().catch_up();
-        self.drains.table().catch_up();
-        self.steering.catch_up();
+    fn attach(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
+        let driver = cluster.driver();
+        let steering = rules.steering()?;
+        let local = steering.rules.clone();
+        let has_custom_rule = matches!(rules.health.rule, HealthRule::Custom(_));
+        let (health, health_table) = HealthTable::prepare(cluster, rules.health)?;
+        rules.circuits.check()?;
+        let drains = Drains::prepare(cluster, rules.drains)?;
+        let state = FleetState::new(cluster.node_id(), health, rules.circuits, drains, steering);
+        let running = RunningFleet::new(driver, state);
+        let requests = Arc::clone(&running.requests);
+        let subscribers = Arc::clone(&running.views.subscribers);
+        let host = Arc::new(TableHost::new(driver, running));
+
+        let mut feed = Feed::new(&host);
+        let health = AttachedTable::attach_in(driver, host.clone(), &mut feed, health::check_record)?;
+        let circuits =
+            AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit_breaker::check_record)?;
+        let drains = AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
+        let waivers = feed.attach(driver, vec![Steering::WAIVERS], ABSENCE, ANY_RECORD)?;
+        let list = AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
+        feed.start(FeedThread::Shared)?;
+        if has_custom_rule {
+            CustomVerdicts::start(driver, &host)?;
+        }
+        Ok(Self {
+            threads: Arc::clone(driver.threads()),
+            health: health_table(health),
+            circuits: CircuitBreakers(Arc::new(circuits)),
+            drains: Drains::new(drains, Arc::clone(&requests.program)),
+            backends: Backends(Arc::new(list)),
+            _waivers: waivers,
+            memory: rules
+                .memory_file
+                .map(|path| MemoryFile::start(path, &host, driver.threads()))
+                .transpose()?,
+            host,
+            requests,
+            subscribers,
+            open_for: rules.open_for,
+            local,
+            on_demand: OnDemand::default(),
+            names: OnceLock::new(),
+            resolver: Mutex::default(),
+            #[cfg(unix)]
+            succession: Mutex::default(),
+            subscriptions: Mutex::default(),
+        })
+    }
+
+    fn driver(&self) -> Option<Arc<Driver>> {
+        self.host.link.driver()
+    }
+
+    /// Reads the state between two steps. `look` runs under the fleet's lock, and must not use the fleet.
+    fn look<R>(&self, look: impl FnOnce(&FleetState) -> R) -> R {
+        self.host.catch_up();
+        self.host.look(|fleet| look(&fleet.state))
+    }
+
+    fn steering<R>(&self, look: impl FnOnce(&Steering) -> R) -> R {
+        self.look(|state| look(&state.steering))
+    }
+
+    fn reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
+        self.look(|state| state.drains.locals.balancers.clone())
+    }
+
+    /// Passes a local input, as one step.
+    fn step<R>(&self, input: impl FnOnce(&mut FleetState, Moment) -> R) -> R {
+        self.host.act(|fleet, now, lines| fleet.step(now, lines, |state, _| input(state, now)))
+    }
+
+    fn change_locals<R>(&self, change: impl FnOnce(&mut drain::Locals) -> R) -> R {
+        self.step(|state, _| {
+            state.drains.note_locals(None);
+            change(&mut state.drains.locals)
+        })
+    }
+
+    /// The rows of all backends that a table, the program or a balancer has.
+    fn rows(&self, FleetSnapshot { rows, reports }: FleetSnapshot) -> BTreeMap<String, Arc<BackendStanding>> {
+        let known = rows.iter().filter(|(_, row)| row.is_known());
+        let mut all: BTreeMap<_, _> = known.map(|(name, row)| (name.to_string(), Arc::clone(row))).collect();
+        let counted = self.requests.program.all();
+        let nothing = Arc::default();
+        for name in counted.keys().chain(reports.iter().flat_map(|report| report.carried.keys())) {
+            if !all.contains_key(name) {
+                all.insert(name.clone(), Arc::clone(rows.get(name.as_str()).unwrap_or(&nothing)));
+            }
+        }
+        all
+    }
+
+    fn views(&self, snapshot: FleetSnapshot) -> BTreeMap<String, BackendView> {
+        let rows = self.rows(snapshot).into_iter();
+        rows.map(|(name, row)| (name.clone(), row.view(&name, self.health.judge()))).collect()
     }
 
     /// Notes that the program may steer by the views of all backends.
     fn note_steering(&self) {
         if self.local.is_program {
-            self.drains.locals().program.note_asked();
+            self.requests.program.note_asked();
         }
     }
 
     /// Notes that the program may steer by this view.
     fn note_seen(&self, view: &BackendView) {
-        let program = &self.drains.locals().program;
+        let program = &self.requests.program;
         // A program that has given the order asks in order to follow it, and would otherwise wait for itself for ever.
         let me = self.drains.table().node();
         let is_ordered_elsewhere =
@@ -427,9 +512,9 @@ impl Inner {
         match transition {
             Transition::Start(runtime) => self.restart_resolver(runtime),
             Transition::Leave => {
-                self.drains.locals().note_leave();
-                self.drains.note_locals(None);
-                self.drains.table().flush(); // also if another thread has begun that
+                let has_requests = self.requests.program.all().values().any(|open| *open > 0);
+                self.change_locals(|locals| locals.left_with_requests = has_requests);
+                self.host.flush_all(); // also if another thread has begun that
             }
             #[cfg(unix)]
             Transition::TakeOver(socket) => self.ask_predecessors(socket),

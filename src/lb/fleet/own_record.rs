@@ -158,7 +158,7 @@ impl Fleet {
         own.pool_floors.clone_from(&self.0.local.floors.pools);
         own.lacks = self.lacking_pools();
         self.add_balancers(&mut own);
-        self.0.steering.look(|steering| {
+        self.0.steering(|steering| {
             own.exceptions = Exceptions::of(steering);
             own.has_own_servers =
                 steering.pools.values().any(|pool| pool.unlisted != BackendCounts::default());
@@ -173,9 +173,10 @@ impl Fleet {
 
     fn add_balancers(&self, own: &mut BalancerRecord) {
         let mut pools = Some(BTreeSet::new());
-        for (name, (status, of_balancer)) in self.balancer_statuses() {
-            own.balancers.insert(name, status);
-            pools = pools.zip(of_balancer).map(|(all, more)| &all | &more);
+        for (name, report) in self.0.reports() {
+            let fault = report.fault.clone().or_else(|| self.own_status());
+            own.balancers.insert(name, fault.unwrap_or_else(|| report.status()));
+            pools = pools.zip(report.pools.as_ref()).map(|(all, more)| &all | more);
         }
         if own.balancers.is_empty() {
             return;
@@ -187,18 +188,18 @@ impl Fleet {
 
     /// The backends that a balancer of this node uses in none of its pools, although no order says so.
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
-        let locals = self.0.drains.locals();
+        let program = &self.0.requests.program;
         let mut all = Vec::new();
-        for (name, reasons) in locals.each(|view| view.unused.clone()).into_values().flatten() {
+        for (name, reasons) in self.0.reports().values().flat_map(|view| view.unused.clone()) {
             if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
                 all.push((name, unused));
             }
         }
-        if locals.program.is_counting() {
-            let mut failing = self.0.shown.gate.all(Exclusion::Health);
-            failing.extend(self.0.shown.gate.all(Exclusion::Circuit));
+        if program.is_counting() {
+            let mut failing = self.0.requests.gate.all(Exclusion::Health);
+            failing.extend(self.0.requests.gate.all(Exclusion::Circuit));
             for name in failing {
-                if locals.program.counted(&name).is_some()
+                if program.counted(&name).is_some()
                     && let Some(unused) = self.unused_by_program(&name)
                 {
                     all.push((name.to_string(), unused));
@@ -213,8 +214,12 @@ impl Fleet {
         let idle = own.exceptions.iter().flat_map(|exceptions| &exceptions.idle);
         let names = idle.filter(|(pool, _)| !own.lacks.contains(*pool)).flat_map(|(_, names)| names);
         let is_kept = |name: &&String| {
-            let steered = self.0.shown.steered.get(name).unwrap_or_default();
-            steered.hold.as_ref().is_some_and(|hold| hold.cause == HoldCause::Health)
+            self.0
+                .look(|state| state.row(name))
+                .steered
+                .hold
+                .as_ref()
+                .is_some_and(|hold| hold.cause == HoldCause::Health)
         };
         names
             .filter(|name| !own.unused.contains_key(*name))

@@ -65,15 +65,14 @@ impl Inner {
             fleet.margins_at_balancers(&taken, &removed)
         })?;
         self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
-            fleet.0.drains.locals().servers(&selectors)
+            fleet.0.look(|state| state.drains.locals.servers(&selectors))
         })
     }
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
         let handler = move |_, _| -> Work {
-            let counting =
-                fleet.upgrade().and_then(|fleet| fleet.steering.driver().zip(fleet.on_demand.ask()));
+            let counting = fleet.upgrade().and_then(|fleet| fleet.driver().zip(fleet.on_demand.ask()));
             let fleet = fleet.clone();
             Box::pin(async move {
                 if let Some((driver, counted)) = counting {
@@ -130,7 +129,7 @@ impl Fleet {
         &self,
         limit: Duration,
     ) -> Result<BTreeMap<NodeId, Result<BTreeMap<String, BalancerView>, Error>>, Error> {
-        let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
+        let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let mut nodes = driver.presences(has_tables).ok_or(Error::NotRunning)?;
         nodes.retain(|(_, presence, _)| !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left));
         let answers =
@@ -150,7 +149,7 @@ impl Fleet {
         nodes: Vec<(NodeId, Duration)>,
     ) -> BTreeMap<NodeId, Result<A, Error>> {
         let Some(longest) = nodes.iter().map(|(_, limit)| *limit).max() else { return BTreeMap::new() };
-        let Some(driver) = self.0.steering.driver() else { return BTreeMap::new() };
+        let Some(driver) = self.0.driver() else { return BTreeMap::new() };
         let question = Bytes::from(rmp_serde::to_vec_named(question).expect("names can be encoded"));
         let asked = Arc::clone(&driver);
         let asking = async move {

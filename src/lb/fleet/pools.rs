@@ -37,7 +37,7 @@ impl Drop for HostResolver {
 impl Fleet {
     /// The roster of a pool, which is created if the program has none.
     pub(in crate::lb) fn roster(&self, pool: &str) -> Arc<PoolRoster> {
-        if let Some(roster) = self.0.shown.rosters.get(pool) {
+        if let Some(roster) = self.0.requests.rosters.get(pool) {
             return roster;
         }
         self.0.begin_counting();
@@ -48,18 +48,18 @@ impl Fleet {
 
     /// Sets or withdraws the result of one pool's check of a backend.
     pub(in crate::lb) fn note_pool_check(&self, pool: &str, name: &Arc<str>, found: Option<&Health>) {
-        self.0.shown.note(name, Fact::of_pool_check(pool, found));
+        self.0.step(|state, now| state.steering.learn(name, Fact::of_pool_check(pool, found), now));
     }
 
     pub(in crate::lb) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
-        self.0.steering.look(|steering| steering.passes_other_pool(pool, name))
+        self.0.steering(|steering| steering.passes_other_pool(pool, name))
     }
 
     /// Turns to another address of the backend's host name. Once all have failed, the failure counts for its circuit.
     fn note_unreachable(&self, count: &Count, address: SocketAddr) {
         let view = self.look(&count.target);
         if let Some((next, has_failed)) = Names::new(self).after_failure(&view, address) {
-            for roster in self.0.shown.rosters.all() {
+            for roster in self.0.requests.rosters.all() {
                 roster.resolve(&count.target, view.entry.address.as_deref(), Some(next));
             }
             if !has_failed {
@@ -86,27 +86,29 @@ impl Fleet {
 
 impl Inner {
     fn create_roster(self: &Arc<Self>, pool: &str) -> Arc<PoolRoster> {
-        let zone = self.steering.driver().and_then(|driver| driver.local_node().zone);
-        let rosters = &self.shown.rosters;
-        // Under the steering's lock, so that no change falls between the members that are read here and the next update.
-        self.steering.act(|steering, now, changes| {
+        let zone = self.driver().and_then(|driver| driver.local_node().zone);
+        let rosters = &self.requests.rosters;
+        // Under the fleet's lock, so that no change falls between the members that are read here and the next update.
+        self.host.act(|fleet, now, lines| {
             if let Some(roster) = rosters.get(pool) {
                 return roster;
             }
-            for unused in rosters.drop_unused() {
-                steering.set_picked(&unused, false, now, changes);
-            }
-            steering.set_picked(pool, true, now, changes);
+            fleet.step(now, lines, |state, _| {
+                for unused in rosters.drop_unused() {
+                    state.steering.set_picked(&unused, false, now);
+                }
+                state.steering.set_picked(pool, true, now);
+            });
             let roster = Arc::new(PoolRoster::new(RosterTerms {
                 name: pool.into(),
                 zone,
-                may_be_emptied: steering.has_no_floor(pool),
-                locals: Arc::clone(self.drains.locals()),
+                may_be_emptied: fleet.state.steering.has_no_floor(pool),
+                program: Arc::clone(&self.requests.program),
                 reporter: self.reporter(),
             }));
-            for name in steering.members_of(pool) {
-                let steered = self.shown.steered.get(name).unwrap_or_default();
-                roster.update(name, steered.entry.as_ref(), self.shown.standing(name, &steered, pool));
+            for name in fleet.state.steering.members_of(pool) {
+                let row = fleet.state.row(name);
+                roster.update(name, row.steered.entry.as_ref(), row.in_pool(pool, self.local.observe));
             }
             rosters.add(&roster);
             roster
@@ -125,14 +127,14 @@ impl Inner {
     /// Moves the resolver to the runtime on which the node starts.
     pub(super) fn restart_resolver(self: &Arc<Self>, runtime: Option<&Handle>) {
         *lock(&self.resolver) = HostResolver { runtime: runtime.cloned(), task: None };
-        if !self.shown.rosters.all().is_empty() {
+        if !self.requests.rosters.all().is_empty() {
             Fleet(Arc::clone(self)).keep_resolving();
         }
     }
 }
 
 async fn resolve(fleet: Weak<Inner>, names: Names) {
-    let Some(new_host) = fleet.upgrade().map(|fleet| fleet.shown.rosters.new_host()) else { return };
+    let Some(new_host) = fleet.upgrade().map(|fleet| fleet.requests.rosters.new_host()) else { return };
     let mut lookups = names.changes();
     loop {
         // The task must not keep the fleet alive while it waits.
@@ -156,7 +158,7 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
 /// Gives each backend with a host name its current address. Returns whether there is any such backend.
 fn review(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
-    for roster in fleet.0.shown.rosters.all() {
+    for roster in fleet.0.requests.rosters.all() {
         for name in roster.with_host_names() {
             has_hosts = true;
             let view = fleet.look(&name);
@@ -166,8 +168,6 @@ fn review(fleet: &Fleet, names: &Names) -> bool {
             }
         }
     }
-    names.retain(|name| {
-        fleet.0.shown.steered.look(name, |steered| steered.is_some_and(|it| it.entry.is_some()))
-    });
+    names.retain(|name| fleet.0.look(|state| state.row(name).steered.entry.is_some()));
     has_hosts
 }

@@ -13,7 +13,7 @@ impl Fleet {
     /// [`is_current`](Self::is_current), this stays true while the node is cut off. With `enabled = false` it is always true.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        let Some(driver) = self.0.steering.driver() else { return false };
+        let Some(driver) = self.0.driver() else { return false };
         !driver.is_enabled() || self.has_synced() || self.fallback(&driver).is_some()
     }
 
@@ -23,7 +23,7 @@ impl Fleet {
     /// With `enabled = false` it is always true. So it is after a hand-over from a synced process whose peers had all left.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        let Some(driver) = self.0.steering.driver() else { return false };
+        let Some(driver) = self.0.driver() else { return false };
         if !driver.is_enabled() {
             return true;
         }
@@ -33,25 +33,20 @@ impl Fleet {
         if !driver.is_synced() {
             return driver.is_alone() && self.fallback(&driver) == Some(Fallback::Latest);
         }
-        driver.cluster_view() == Some(ClusterView::Connected)
-            && self.0.health.table().is_current()
-            && self.0.circuits.table().is_current()
-            && self.0.drains.table().is_current()
-            && self.0.backends.table().is_current()
-            && self.0.steering.look(Steering::has_synced)
+        driver.cluster_view() == Some(ClusterView::Connected) && self.0.host.is_current()
     }
 
     /// Whether the node runs, and has had the whole state from its cluster or was frozen with it.
     pub(crate) fn has_synced(&self) -> bool {
-        let Some(driver) = self.0.steering.driver() else { return false };
+        let Some(driver) = self.0.driver() else { return false };
         driver.status() == Status::Running
-            && self.0.steering.look(Steering::is_whole)
+            && self.0.steering(Steering::is_whole)
             && (self.is_frozen() || driver.is_synced())
     }
 
     /// The saved state that the node has fallen back on, once the tables have applied it.
     fn fallback(&self, driver: &Driver) -> Option<Fallback> {
-        let is_applied = self.0.local.is_program && self.0.steering.look(Steering::is_whole);
+        let is_applied = self.0.local.is_program && self.0.steering(Steering::is_whole);
         if is_applied { driver.fallback() } else { None }
     }
 }

@@ -16,7 +16,7 @@ use std::{fs, net::Shutdown, time::Duration};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::Inner;
+use super::{Inner, gate::Exclusion};
 use crate::lb::{drain::EarlierLoad, steering::Steering};
 use crate::types::error::OneLine;
 use crate::util::cold::CollectMap as _;
@@ -79,11 +79,15 @@ fn has_ended(alive: &mpsc::Receiver<()>) -> bool {
 
 /// The side of the process that has the node.
 impl Inner {
+    fn note_earlier(&self, load: Option<EarlierLoad>) {
+        self.drains.table().act(|drains, _, changes| drains.note_earlier(load, changes));
+    }
+
     pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade: &Path) {
         *lock(&self.succession) = Succession::None;
-        self.shown.relay(None); // a failed hand-over has returned the node
+        self.step(|state, _| state.relay(None)); // a failed hand-over has returned the node
         let sockets = old_sockets(upgrade);
-        self.drains.note_earlier((!sockets.is_empty()).then(EarlierLoad::new));
+        self.note_earlier((!sockets.is_empty()).then(EarlierLoad::new));
         if sockets.is_empty() {
             return;
         }
@@ -92,7 +96,7 @@ impl Inner {
         *lock(&self.succession) = Succession::Asking { _alive: keep_alive };
         let started = self.threads.run("phalanx-upgrade", move || keep_asking(&fleet, sockets, &alive));
         if let Err(error) = started {
-            self.drains.note_earlier(None);
+            self.note_earlier(None);
             warn_of_uncounted_requests(&error);
         }
     }
@@ -116,20 +120,20 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
         // Before the sync, the question would lack some drains, and the old process would use those backends again.
-        if fleet.steering.look(Steering::has_synced) {
-            let drained = fleet.shown.drained();
+        if fleet.steering(Steering::has_synced) {
+            let drained = fleet.look(|_| fleet.requests.gate.all(Exclusion::Drain));
             // This question opens the backends that it does not name, so their earlier counts prove nothing any more.
             load.retain(|name, _| drained.contains(name.as_str()));
-            fleet.drains.note_earlier(Some(load));
+            fleet.note_earlier(Some(load));
             load = ask_all(&mut sockets, drained);
             if has_ended(alive) {
                 return;
             }
             if sockets.is_empty() {
-                fleet.drains.note_earlier(None);
+                fleet.note_earlier(None);
                 return;
             }
-            fleet.drains.note_earlier(Some(load.clone()));
+            fleet.note_earlier(Some(load.clone()));
         }
         drop(fleet);
         if alive.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Disconnected) {
@@ -206,13 +210,12 @@ impl Inner {
             return Err(ErrorKind::InvalidData.into());
         }
         // The gate closes first, so that no request begins after its backend was counted.
-        self.shown.relay(Some(question.drained.clone()));
+        self.step(|state, _| state.relay(Some(question.drained.clone())));
         // A program that does not count shows by `stop` that its requests have ended.
-        let has_stopped =
-            self.steering.driver().is_none_or(|driver| driver.status() == crate::Status::Stopped);
+        let has_stopped = self.driver().is_none_or(|driver| driver.status() == crate::Status::Stopped);
         let mut open = EarlierLoad::new();
         for name in &question.drained {
-            let count = self.drains.locals().program.open_at(name);
+            let count = self.requests.program.open_at(name);
             if count.is_some() || has_stopped {
                 open.insert(name.to_string(), count.unwrap_or(0));
             }

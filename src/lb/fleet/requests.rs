@@ -28,33 +28,31 @@ impl Fleet {
         if !self.takes_requests(name) {
             return None;
         }
-        let (count, _) = self.0.drains.locals().program.open(name);
+        let (count, _) = self.0.requests.program.open(name);
         let open = Open { fleet: Arc::downgrade(&self.0), count };
         self.takes_requests(name).then_some(open)
     }
 
     /// Whether this node may send new requests to a backend: it is not disabled, draining or unhealthy, and its circuit
     /// lets them pass, or the [floor](crate::lb::FloorRules) keeps it. An unknown backend takes requests. Meant for the
-    /// request path: does not take the tables' locks.
+    /// request path: does not take the fleet's lock.
     #[must_use]
     pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
         let name = name.as_ref();
         let fleet = &self.0;
-        fleet.drains.locals().program.note_asked();
-        if !fleet.threads.have_begun() {
-            fleet.catch_up();
-        }
-        let Some(marks) = fleet.shown.gate.get(name) else { return true };
-        if marks.has(Exclusion::Drain) {
+        fleet.requests.program.note_asked();
+        fleet.host.catch_up();
+        let exclusion = fleet.requests.gate.get(name);
+        if exclusion == Some(Exclusion::Drain) {
             fleet.drains.note_interest(name);
         }
-        marks.has_only(Exclusion::Health) && fleet.health.judge().fails_open()
+        exclusion.is_none()
     }
 
     /// Counts an open request or connection until the guard is dropped, whether or not the backend takes requests. A
     /// drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
-        let (count, was_idle) = self.0.drains.locals().program.open(name.as_ref());
+        let (count, was_idle) = self.0.requests.program.open(name.as_ref());
         self.0.begin_counting();
         if was_idle {
             self.0.note_count(&count);
@@ -66,17 +64,17 @@ impl Fleet {
 impl Inner {
     /// Tells the drains that the program counts its requests, so that they need not wait for its reports.
     pub(super) fn begin_counting(&self) {
-        if self.drains.locals().program.begin_counting() {
-            self.drains.note_locals(None);
+        if self.requests.program.begin_counting() {
+            self.step(|state, _| state.drains.note_locals(None));
         }
     }
 
     /// Called when a backend's count of open requests reaches or leaves zero.
     pub(super) fn note_count(&self, count: &Count) {
-        if self.shown.gate.get(&count.target).is_some_and(|marks| marks.has(Exclusion::Drain)) {
-            self.drains.note_locals(Some(&count.target));
+        if self.requests.gate.get(&count.target) == Some(Exclusion::Drain) {
+            self.step(|state, _| state.drains.note_locals(Some(&count.target)));
         }
-        self.drains.locals().program.forget_if_removed(count);
+        self.requests.program.forget_if_removed(count);
     }
 
     /// Counts a failure against a backend's circuit.

@@ -54,8 +54,7 @@ impl Fleet {
     }
 
     fn note_saved(&self, saved: Option<Result<BTreeSet<String>, String>>) {
-        self.0.drains.locals().set_saved(saved);
-        self.0.drains.note_locals(None);
+        self.0.change_locals(|locals| locals.saved = saved);
     }
 }
 

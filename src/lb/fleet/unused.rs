@@ -2,19 +2,30 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Fleet, Inner, gate::Exclusion};
-use crate::lb::external::{BalancerView, Unused, UnusedCause};
+use super::{Fleet, Inner, gate::Exclusion, state::FleetState};
+use crate::lb::external::{BalancerView, Carried, Unused, UnusedCause};
+use crate::lb::live_nodes::Moment;
 use crate::lb::steering::{Fact, StateInPool};
-use crate::util::sync::lock;
-
-/// The pools in which each backend is unused, as the steering knows them.
-pub(super) type UnusedBackends = BTreeMap<Arc<str>, Vec<(String, StateInPool)>>;
 
 impl Inner {
-    pub(super) fn note_unused(&self) {
-        let mut known = lock(&self.unused);
-        let mut by_backend = UnusedBackends::new();
-        for (name, reasons) in self.drains.locals().each(|view| view.unused.clone()).into_values().flatten() {
+    /// Changes the balancers' reports, as one step.
+    pub(super) fn change_reports<R>(
+        &self,
+        change: impl FnOnce(&mut BTreeMap<String, Arc<BalancerView>>) -> R,
+    ) -> R {
+        self.step(|state, now| {
+            let result = change(&mut state.drains.locals.balancers);
+            state.drains.note_locals(None);
+            state.note_unused(now);
+            result
+        })
+    }
+}
+
+impl FleetState {
+    fn note_unused(&mut self, now: Moment) {
+        let mut by_backend = BTreeMap::<Arc<str>, Vec<_>>::new();
+        for (name, reasons) in self.drains.locals.balancers.values().flat_map(|view| &view.unused) {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
                     // The balancer follows in order, so it uses this backend before it obeys a later order.
@@ -22,47 +33,38 @@ impl Inner {
                     UnusedCause::Backup => StateInPool::Backup,
                     UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
                 };
-                by_backend.entry(name.as_str().into()).or_default().push((pool, state));
+                by_backend.entry(name.as_str().into()).or_default().push((pool.clone(), state));
             }
-        }
-        if by_backend == *known {
-            return;
         }
         // The losses first, so that no held order takes room that is gone.
-        let changed = by_backend.iter().filter(|(name, pools)| known.get(*name) != Some(pools));
-        let returned = known.keys().filter(|name| !by_backend.contains_key(*name));
-        self.steering.act(|steering, now, changes| {
-            for (name, pools) in changed {
-                steering.learn(name, Fact::Unused(pools.clone()), now, changes);
-            }
-            for name in returned {
-                steering.learn(name, Fact::Unused(Vec::new()), now, changes);
-            }
-        });
-        *known = by_backend;
+        for (name, pools) in by_backend.iter().filter(|(name, pools)| self.unused.get(*name) != Some(pools)) {
+            self.steering.learn(name, Fact::Unused(pools.clone()), now);
+        }
+        for name in self.unused.keys().filter(|name| !by_backend.contains_key(*name)) {
+            self.steering.learn(name, Fact::Unused(Vec::new()), now);
+        }
+        self.unused = by_backend;
     }
 }
 
 impl Fleet {
-    /// Enters the backends to which the program sends no requests into its report.
-    pub(super) fn add_unused_of_program(&self, view: &mut BalancerView) {
-        for name in view.carried.keys() {
-            if let Some(unused) = self.unused_by_program(name) {
+    /// The program's own requests, as a balancer would report them.
+    pub(super) fn report_of_program(&self) -> BalancerView {
+        let mut view = BalancerView::default();
+        for (name, open) in self.0.requests.program.all() {
+            if let Some(unused) = self.unused_by_program(&name) {
                 view.unused.insert(name.clone(), vec![unused]);
             }
+            view.carried.insert(name, Carried { open, obeys: true });
         }
+        view
     }
 
     pub(super) fn unused_by_program(&self, name: &str) -> Option<Unused> {
-        let marks = self.0.shown.gate.get(name)?;
-        if marks.has(Exclusion::Disabled) || marks.has(Exclusion::Drain) {
-            Some(Unused::by_order())
-        } else if marks.has(Exclusion::Circuit) {
-            Some(Unused::new("", UnusedCause::Failing, "its circuit is open"))
-        } else if self.0.health.judge().fails_open() {
-            None
-        } else {
-            Some(Unused::new("", UnusedCause::Failing, "its checks fail"))
-        }
+        Some(match self.0.requests.gate.get(name)? {
+            Exclusion::Drain | Exclusion::Disabled => Unused::by_order(),
+            Exclusion::Circuit => Unused::new("", UnusedCause::Failing, "its circuit is open"),
+            Exclusion::Health => Unused::new("", UnusedCause::Failing, "its checks fail"),
+        })
     }
 }

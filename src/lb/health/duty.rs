@@ -49,7 +49,7 @@ struct Duty {
 }
 
 pub(crate) struct HealthLogic {
-    pub(super) observations: Observations<Judge>,
+    pub(in crate::lb) observations: Observations<Judge>,
     duties: BTreeMap<Arc<str>, Duty>,
     due: BTreeSet<(Moment, Arc<str>)>,
     /// Targets whose duties are older than the present view of the members.
@@ -57,6 +57,8 @@ pub(crate) struct HealthLogic {
     outdated_since: Moment,
     /// Until this time, nodes may still be taking over checks after the last change of the members.
     succession_until: Option<Moment>,
+    /// The targets that this node checks even if it is not its turn.
+    checked_here: BTreeSet<Arc<str>>,
     turned: Vec<Arc<str>>,
     sink: TurnSink,
     /// For targets whose latest checks contradict this node's report: the new status and its consecutive count.
@@ -74,6 +76,7 @@ impl HealthLogic {
             outdated: BTreeSet::new(),
             outdated_since: Moment::ZERO,
             succession_until: None,
+            checked_here: BTreeSet::new(),
             turned: Vec::new(),
             sink,
             streaks: BTreeMap::new(),
@@ -111,9 +114,17 @@ impl HealthLogic {
         self.observations.rules.shown(self.observations.view(target).as_deref())
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn judge(&self) -> Arc<Judge> {
-        Arc::clone(&self.observations.rules)
+    pub(crate) fn judge(&self) -> &Arc<Judge> {
+        &self.observations.rules
+    }
+
+    /// Sets whether this node checks a target even if it is not its turn.
+    pub(crate) fn check_here(&mut self, target: &Arc<str>, is_wanted: bool) {
+        if !is_wanted {
+            self.checked_here.remove(target);
+        } else if self.checked_here.insert(Arc::clone(target)) {
+            (self.sink)(vec![Arc::clone(target)]);
+        }
     }
 
     /// Records a check's result. A change of status needs `wanted` consecutive results.
@@ -278,7 +289,7 @@ impl HealthLogic {
     /// Decides whether this node checks a target. `vacant` is the start of its wait for other nodes' reports.
     fn turn(&self, target: &str, vacant: &mut Option<Moment>, now: Moment) -> Turn {
         let vacant_since = vacant.take(); // it is set again only if the wait goes on
-        if self.observations.rules.checked_here.look(target, |it| it.is_some()) {
+        if self.checked_here.contains(target) {
             return Turn::Check;
         }
         let live: &Live = &self.observations.live;

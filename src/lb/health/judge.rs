@@ -1,7 +1,6 @@
 //! Computes the verdict on a target as a pure function of the reports and the membership.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion};
@@ -9,7 +8,6 @@ use crate::StateType;
 use crate::lb::live_nodes::{Live, LiveNode};
 use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
-use crate::lb::views::Views;
 use crate::util::cold::ColdSort as _;
 use crate::util::sync::{DeferredLogs, guarded};
 
@@ -19,20 +17,11 @@ pub(crate) struct Judge {
     pub(super) rules: HealthRules,
     pub(super) targets: AtomicUsize,
     unhealthy: AtomicUsize,
-    /// The targets that this node checks even if it is not its turn.
-    pub(super) checked_here: Views<()>,
 }
 
 impl Judge {
     pub(crate) fn new(rules: HealthRules) -> Self {
         Self { rules, ..Self::default() }
-    }
-
-    /// Sets whether this node checks a target even if it is not its turn. Returns whether it begins to.
-    pub(crate) fn check_here(&self, target: &Arc<str>, is_wanted: bool) -> bool {
-        let mark = is_wanted.then(Arc::<()>::default);
-        let before = self.checked_here.set(target, mark.as_ref());
-        is_wanted && before.is_none()
     }
 
     /// Whether the share of unhealthy targets exceeds the panic threshold.
@@ -47,9 +36,13 @@ impl Judge {
 
     /// A target's view for readers, with failing open applied.
     pub(in crate::lb) fn shown(&self, view: Option<&HealthView>) -> HealthView {
+        self.shown_if(self.fails_open(), view)
+    }
+
+    pub(in crate::lb) fn shown_if(&self, fails_open: bool, view: Option<&HealthView>) -> HealthView {
         let nobody = || HealthView { reason: "nobody has an opinion".into(), ..HealthView::default() };
         let view = view.cloned().unwrap_or_else(nobody);
-        if view.verdict != HealthStatus::Unhealthy || !self.fails_open() {
+        if view.verdict != HealthStatus::Unhealthy || !fails_open {
             return view;
         }
         let unhealthy = self.unhealthy.load(SeqCst);

@@ -164,14 +164,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::lb::{drain::Locals, pool::weighted::tests::slot};
+    use crate::lb::{drain::ProgramLoad, pool::weighted::tests::slot};
 
     #[test]
     fn a_search_finds_the_backend_that_a_scan_finds() {
         let weights = proptest::collection::vec(prop_oneof![1..20_u32, Just(u32::MAX)], 1..200);
         proptest!(crate::dev::cases::proptest(256), |(weights in weights, keys: [u64; 20], refused in 0..4_u64)| {
-            let locals = Locals::default();
-            let slots: Vec<_> = weights.iter().enumerate().map(|(at, weight)| slot(&locals, at, *weight)).collect();
+            let program = ProgramLoad::default();
+            let slots: Vec<_> = weights.iter().enumerate().map(|(at, weight)| slot(&program, at, *weight)).collect();
             let rings = KeyRings::new(slots.iter());
             let accept = |slot: &Slot| slot.hash % 4 >= refused && (refused == 0 || slot.weight < 20);
             for key in keys.into_iter().chain([0, u64::MAX]) {

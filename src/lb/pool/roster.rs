@@ -1,6 +1,6 @@
 //! Keeps the backends of each pool that the program picks from, and publishes them as a snapshot that needs no lock.
 //!
-//! The fleet updates a roster under the steering's lock, so a change is in force before a drain reads its count.
+//! The fleet updates a roster under its lock, so a change is in force before a drain reads its count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,9 +12,9 @@ use tokio::sync::{Notify, watch};
 use super::no_backend::{Headcount, NoBackend};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
-use crate::lb::{Backend, drain::Locals, error_streak::Streak, steering::pools_of};
+use crate::lb::{Backend, drain::ProgramLoad, error_streak::Streak, steering::pools_of};
 use crate::util::small_map::SmallMap;
-use crate::util::sync::{lock, read, write};
+use crate::util::sync::{DeferredLogs, lock, read, write};
 
 /// Rosters without backends and handles are dropped beyond this number. A program may name its pools after its clients' input.
 const ROSTERS_KEPT: usize = 64;
@@ -43,8 +43,6 @@ pub(super) enum PickScope {
 #[derive(Default)]
 pub(in crate::lb) struct Rosters {
     by_pool: RwLock<SmallMap<Arc<str>, Arc<PoolRoster>>>,
-    /// The pools in whose rosters each backend stands.
-    pools_by_backend: Mutex<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
     new_host: Arc<Notify>,
 }
 
@@ -55,10 +53,6 @@ impl Rosters {
 
     pub(in crate::lb) fn all(&self) -> Vec<Arc<PoolRoster>> {
         read(&self.by_pool).values().cloned().collect()
-    }
-
-    pub(in crate::lb) fn backends(&self) -> Vec<Arc<str>> {
-        lock(&self.pools_by_backend).keys().cloned().collect()
     }
 
     /// The names of the ready backends that get only trials.
@@ -75,10 +69,6 @@ impl Rosters {
     }
 
     pub(in crate::lb) fn add(&self, roster: &Arc<PoolRoster>) {
-        let mut pools_by_backend = lock(&self.pools_by_backend);
-        for name in roster.names() {
-            pools_by_backend.entry(name).or_default().push(Arc::clone(roster.name()));
-        }
         write(&self.by_pool).insert(Arc::clone(roster.name()), Arc::clone(roster));
         self.new_host.notify_one();
     }
@@ -98,21 +88,20 @@ impl Rosters {
         unused
     }
 
-    /// Updates a backend in the rosters of its pools, and removes it from the others.
+    /// Updates a backend in the rosters of its old and its new pools.
     pub(in crate::lb) fn update(
         &self,
         name: &Arc<str>,
+        old: Option<&Arc<Backend>>,
         entry: Option<&Arc<Backend>>,
         standing: impl Fn(&str) -> PoolStanding,
+        after_lock: &mut DeferredLogs<'_>,
     ) {
-        let mut pools_by_backend = lock(&self.pools_by_backend);
-        let before = pools_by_backend.remove(name).unwrap_or_default();
-        let listed = entry.into_iter().flat_map(|entry| pools_of(entry));
-        let pools: BTreeSet<&str> = before.iter().map(|pool| &**pool).chain(listed).collect();
+        let pools: BTreeSet<&str> = old.into_iter().chain(entry).flat_map(|entry| pools_of(entry)).collect();
         for roster in pools.into_iter().filter_map(|pool| self.get(pool)) {
-            if roster.update(name, entry, standing(roster.name())) {
-                pools_by_backend.entry(Arc::clone(name)).or_default().push(Arc::clone(roster.name()));
-            }
+            let slot = lock(&roster.members).get(name).and_then(|member| member.slot.clone());
+            after_lock.push(|| drop(slot)); // it may have clients of the program
+            roster.update(name, entry, standing(roster.name()));
             if roster.awaits_lookup() {
                 self.new_host.notify_one();
             }
@@ -126,7 +115,7 @@ pub(in crate::lb) struct RosterTerms {
     pub(in crate::lb) zone: Option<String>,
     /// The rules have switched the pool's floor off.
     pub(in crate::lb) may_be_emptied: bool,
-    pub(in crate::lb) locals: Arc<Locals>,
+    pub(in crate::lb) program: Arc<ProgramLoad>,
     pub(in crate::lb) reporter: Arc<EndReporter>,
 }
 
@@ -236,19 +225,17 @@ impl PoolRoster {
         lock(&self.members).is_empty()
     }
 
-    /// Updates a backend. Returns whether its entry makes it a member.
     pub(in crate::lb) fn update(
         &self,
         name: &Arc<str>,
         entry: Option<&Arc<Backend>>,
         standing: PoolStanding,
-    ) -> bool {
+    ) {
         let mut members = lock(&self.members);
         let old = members.get(name).map(|member| &member.facts);
         let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.terms.name));
         let facts = entry.map(|entry| Facts::new(entry, standing, old));
         self.replace(&mut members, name, facts);
-        entry.is_some()
     }
 
     /// Notes the result of a lookup, unless the backend has another address than `listed` by now.
@@ -309,7 +296,7 @@ impl PoolRoster {
             Some(address) if !sets.is_empty() => address,
             _ => return RosterMember { facts, slot: None, is_ordered_out, places: Vec::new() },
         };
-        let count = self.terms.locals.program.counter(name);
+        let count = self.terms.program.counter(name);
         let reporter = Arc::clone(&self.terms.reporter);
         facts.revise(&count.streak, old.map(|old| &old.facts));
         let mut slot = Slot::new(Arc::clone(&facts.entry), address, count, reporter);

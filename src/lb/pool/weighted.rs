@@ -203,11 +203,11 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::lb::{Backend, drain::Locals};
+    use crate::lb::{Backend, drain::ProgramLoad};
 
-    pub(in crate::lb::pool) fn slot(locals: &Locals, number: usize, weight: u32) -> Arc<Slot> {
+    pub(in crate::lb::pool) fn slot(program: &ProgramLoad, number: usize, weight: u32) -> Arc<Slot> {
         let entry = Arc::new(Backend { weight: Some(weight), ..Backend::default() });
-        let count = locals.program.counter(&number.to_string());
+        let count = program.counter(&number.to_string());
         Arc::new(Slot::new(entry, ([127, 0, 0, 1], 80).into(), count, Arc::new(|_, _| {})))
     }
 
@@ -215,7 +215,7 @@ pub(super) mod tests {
     fn each_backend_has_as_many_points_as_its_weight_after_any_changes() {
         let changes = proptest::collection::vec((0_usize..400, 0_u32..4), 0..900);
         proptest!(crate::dev::cases::proptest(16), |(changes in changes)| {
-            let locals = Locals::default();
+            let program = ProgramLoad::default();
             let mut set = Weighted::default();
             let mut placed = BTreeMap::new();
             for (number, weight) in changes {
@@ -223,7 +223,7 @@ pub(super) mod tests {
                     set.remove(place, &slot);
                 }
                 if weight > 0 {
-                    let slot = slot(&locals, number, weight);
+                    let slot = slot(&program, number, weight);
                     placed.insert(number, (set.insert(&slot), slot));
                 }
             }
@@ -240,13 +240,13 @@ pub(super) mod tests {
 
     #[test]
     fn a_change_of_a_large_pool_copies_one_chunk() {
-        let locals = Locals::default();
+        let program = ProgramLoad::default();
         let mut set = Weighted::default();
         for number in 0..1_000 {
-            set.insert(&slot(&locals, number, u32::MAX));
+            set.insert(&slot(&program, number, u32::MAX));
         }
         let before = set.clone();
-        set.insert(&slot(&locals, 1_000, 1));
+        set.insert(&slot(&program, 1_000, 1));
         let copied = set.chunks.iter().zip(&before.chunks).filter(|(new, old)| !Arc::ptr_eq(new, old));
         assert_eq!((copied.count(), set.chunks.len()), (1, 8));
     }

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Steered, Steering, member::Orders};
-use crate::lb::{live_nodes::Moment, table::Changes};
+use super::{Steering, member::Orders};
+use crate::lb::live_nodes::Moment;
 use crate::util::cold::CollectMap as _;
 use crate::wire::decoder;
 
@@ -36,16 +36,14 @@ impl Memory {
 }
 
 impl Steering {
-    pub(crate) const fn revision(&self) -> u64 {
-        self.revision
+    /// The number of the state to save; `None` if this node simply follows the fleet.
+    pub(crate) fn revision(&self) -> Option<u64> {
+        let has_decided = self.has_synced || self.is_restored || self.is_frozen();
+        (self.may_deviate() && has_decided).then_some(self.revision)
     }
 
-    /// The state to save; `None` if this node simply follows the fleet.
     pub(crate) fn memory(&self) -> Option<Memory> {
-        let has_decided = self.has_synced || self.is_restored || self.is_frozen();
-        if !self.may_deviate() || !has_decided {
-            return None;
-        }
+        self.revision()?;
         let obeyed = self.members.iter().filter(|(_, member)| member.obeyed != Orders::default());
         Some(Memory {
             format: FORMAT,
@@ -56,7 +54,7 @@ impl Steering {
     }
 
     /// Resumes from a saved state, before any fact is known.
-    pub(crate) fn restore(&mut self, memory: Memory, now: Moment, changes: &mut Changes<Steered>) {
+    pub(crate) fn restore(&mut self, memory: Memory, now: Moment) {
         self.frozen = memory.frozen;
         if !self.may_deviate() {
             return;
@@ -70,6 +68,6 @@ impl Steering {
             member.listed = None;
             member.obeyed = obeyed;
         }
-        self.revise_all(self.members.keys().cloned().collect(), now, changes);
+        self.revise_all(self.members.keys().cloned().collect(), now);
     }
 }

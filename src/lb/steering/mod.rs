@@ -36,11 +36,8 @@ pub use self::{
     member::PoolMember,
     outcome::{Hold, HoldCause, PoolMargin},
 };
-use super::live_nodes::{Live, Moment};
-use super::table::{Changes, TableLogic};
-use super::{HealthStatus, IpNetwork, registers::TableWrite};
-use crate::lb::views::Views;
-use crate::{StateChange, StateType, types::built_in::BuiltIn, util::cold::ColdSort as _};
+use super::{HealthStatus, IpNetwork, live_nodes::Moment};
+use crate::{StateType, types::built_in::BuiltIn, util::cold::ColdSort as _};
 
 /// The backends in a balancer's own configuration, by pool and name.
 pub(crate) type Pools = BTreeMap<String, BTreeMap<String, PoolMember>>;
@@ -63,7 +60,7 @@ const PICKED_FLOOR: MinReady = MinReady::percent(50);
 
 #[derive(Default)]
 pub(crate) struct Steering {
-    rules: SteeringRules,
+    pub(crate) rules: SteeringRules,
     members: BTreeMap<Arc<str>, Box<PoolBackend>>,
     pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
     /// The listed backends that do not work here, or that are also in a pool in which they are not listed.
@@ -86,10 +83,14 @@ pub(crate) struct Steering {
     frozen: Option<bool>,
     /// Counts the changes of the [`Memory`].
     revision: u64,
-    views: Arc<Views<Steered>>,
+    /// The backends on which the decision may have changed since the caller has emptied this.
+    pub(crate) changed: BTreeSet<Arc<str>>,
 }
 
 impl Steering {
+    /// The type of the records that let a backend leave its pool below the floor.
+    pub(crate) const WAIVERS: StateType = BuiltIn::FloorWaiver.state_type();
+
     pub(crate) fn new(rules: SteeringRules) -> Self {
         Self { rules, ..Self::default() }
     }
@@ -113,7 +114,7 @@ impl Steering {
         self.frozen.unwrap_or(self.has_synced)
     }
 
-    pub(crate) fn learn(&mut self, name: &Arc<str>, fact: Fact, now: Moment, changes: &mut Changes<Steered>) {
+    pub(crate) fn learn(&mut self, name: &Arc<str>, fact: Fact, now: Moment) {
         let awaits_check = self.first_check_of(name, &fact, now);
         let member = self.members.entry(Arc::clone(name)).or_default();
         if let Some(until) = awaits_check {
@@ -140,8 +141,8 @@ impl Steering {
             Fact::Resolved(outside) => member.resolved_outside = outside,
             Fact::Unused(pools) => member.unused = pools,
         }
-        self.revise(name, now, changes);
-        self.settle(now, changes);
+        self.revise(name, now);
+        self.settle(now);
     }
 
     /// The end of the wait for a first check, if the fact lists a new backend in a pool that somebody checks.
@@ -172,13 +173,7 @@ impl Steering {
     }
 
     /// Replaces the pools of a balancer's own configuration.
-    pub(crate) fn configure(
-        &mut self,
-        balancer: &str,
-        new: Pools,
-        now: Moment,
-        changes: &mut Changes<Steered>,
-    ) {
+    pub(crate) fn configure(&mut self, balancer: &str, new: Pools, now: Moment) {
         let before = self.configured.remove(balancer).unwrap_or_default();
         let find = |pools: &Pools, pool: &str, name: &str| pools.get(pool)?.get(name).copied();
         let mut affected = BTreeSet::new();
@@ -199,7 +194,7 @@ impl Steering {
             affected.insert(name);
         }
         self.configured.insert(balancer.into(), new);
-        self.revise_all(affected.into_iter().collect(), now, changes);
+        self.revise_all(affected.into_iter().collect(), now);
     }
 
     pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
@@ -207,20 +202,14 @@ impl Steering {
     }
 
     /// Notes whether the program picks from a pool, which gives that a floor for health.
-    pub(crate) fn set_picked(
-        &mut self,
-        pool: &str,
-        is_picked: bool,
-        now: Moment,
-        changes: &mut Changes<Steered>,
-    ) {
+    pub(crate) fn set_picked(&mut self, pool: &str, is_picked: bool, now: Moment) {
         if is_picked {
             self.picked.insert(pool.into());
         } else {
             self.picked.remove(pool);
         }
         self.unsettled.insert(pool.into());
-        self.settle(now, changes);
+        self.settle(now);
     }
 
     pub(crate) fn members_of(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
@@ -242,7 +231,7 @@ impl Steering {
     }
 
     /// Takes the decisions that had to wait for the cluster's whole state.
-    pub(crate) fn on_synced(&mut self, now: Moment, changes: &mut Changes<Steered>) {
+    pub(crate) fn on_synced(&mut self, now: Moment) {
         if self.has_synced {
             return;
         }
@@ -254,40 +243,35 @@ impl Steering {
             }
             self.revision += 1;
         }
-        self.catch_up(now, changes);
+        self.catch_up(now);
     }
 
     /// Freezes or thaws this node. Returns whether that is a change.
-    pub(crate) fn set_frozen(
-        &mut self,
-        is_frozen: bool,
-        now: Moment,
-        changes: &mut Changes<Steered>,
-    ) -> bool {
+    pub(crate) fn set_frozen(&mut self, is_frozen: bool, now: Moment) -> bool {
         if is_frozen == self.is_frozen() {
             return false;
         }
         self.frozen = is_frozen.then_some(self.has_synced);
         self.revision += 1;
-        self.catch_up(now, changes);
+        self.catch_up(now);
         true
     }
 
-    fn catch_up(&mut self, now: Moment, changes: &mut Changes<Steered>) {
+    fn catch_up(&mut self, now: Moment) {
         self.unsettled.extend(self.pools.keys().cloned());
-        self.revise_all(self.members.keys().cloned().collect(), now, changes);
+        self.revise_all(self.members.keys().cloned().collect(), now);
     }
 
     /// Counts all of these backends, and then decides on them, oldest order first.
-    fn revise_all(&mut self, mut names: Vec<Arc<str>>, now: Moment, changes: &mut Changes<Steered>) {
+    fn revise_all(&mut self, mut names: Vec<Arc<str>>, now: Moment) {
         for name in &names {
             self.recount(name);
         }
         names.cold_sort_by_cached_key(|name| self.members.get(name).map(|member| member.ordered_at()));
         for name in &names {
-            self.revise(name, now, changes);
+            self.revise(name, now);
         }
-        self.settle(now, changes);
+        self.settle(now);
     }
 
     fn follows_orders(&self) -> bool {
@@ -295,7 +279,7 @@ impl Steering {
     }
 
     /// Brings one backend up to date with its facts. Its pools are left to [`Self::settle`].
-    fn revise(&mut self, name: &Arc<str>, now: Moment, changes: &mut Changes<Steered>) {
+    fn revise(&mut self, name: &Arc<str>, now: Moment) {
         let Some(member) = self.members.get_mut(name) else { return };
         let Results { fleet, own, is_unreachable } = member.health;
         let has_passed = fleet == HealthStatus::Healthy || own == HealthStatus::Healthy;
@@ -305,12 +289,7 @@ impl Steering {
         if self.follows_orders() {
             self.obey(name);
         }
-        // The outcome of this backend may turn its pool's trust, and must not be shown under the old one.
-        let pools = self.members.get(name).into_iter().flat_map(|member| member.health_pools());
-        for pool in pools.map(str::to_owned).collect::<Vec<_>>() {
-            self.settle_trust(&pool, now, changes);
-        }
-        self.show(name, changes);
+        self.changed.insert(Arc::clone(name));
         if self.members.get(name).is_some_and(|member| member.is_forgotten()) {
             self.members.remove(name);
         }
@@ -388,29 +367,27 @@ impl Steering {
         }
     }
 
-    /// Shows all backends of a pool anew if other results count in it now.
-    fn settle_trust(&mut self, name: &str, now: Moment, changes: &mut Changes<Steered>) {
+    /// Marks all backends of a pool as changed if other results count in it now.
+    fn settle_trust(&mut self, name: &str, now: Moment) {
         let floor = self.health_floor(name);
         let is_frozen = self.is_frozen();
         let Some(pool) = self.pools.get_mut(name) else { return };
         let has_changed = pool.settle_trust(floor, is_frozen, now);
         if has_changed {
-            for member in &self.pools[name].members {
-                self.show(member, changes);
-            }
+            self.changed.extend(pool.members.iter().cloned());
         }
     }
 
     /// Obeys the held orders for which there is room now, oldest first.
-    fn settle(&mut self, now: Moment, changes: &mut Changes<Steered>) {
+    fn settle(&mut self, now: Moment) {
         while let Some(name) = self.unsettled.pop_first() {
-            self.settle_trust(&name, now, changes);
+            self.settle_trust(&name, now);
             let mut tried = None;
             while let Some(order) = self.pools.get(&name).and_then(|pool| pool.waiting.first())
                 && tried.as_ref() != Some(order)
             {
                 let (_, backend) = tried.insert(order.clone());
-                self.revise(backend, now, changes);
+                self.revise(backend, now);
             }
             if self.pools.get(&name).is_some_and(|pool| pool.members.is_empty()) {
                 self.pools.remove(&name);
@@ -423,10 +400,8 @@ impl Steering {
         }
     }
 
-    /// Publishes the decision on a backend.
-    fn show(&self, name: &Arc<str>, changes: &mut Changes<Steered>) {
-        let new = self.members.get(name).map(|member| self.outcome(member));
-        changes.show(&self.views, name, new.filter(|new| *new != Steered::default()));
+    pub(crate) fn decision(&self, name: &str) -> Steered {
+        self.members.get(name).map(|member| self.outcome(member)).unwrap_or_default()
     }
 
     /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them health excludes.
@@ -439,64 +414,24 @@ impl Steering {
         servers.iter().map(|server| trusted.excludes(*server)).collect()
     }
 
-    pub(crate) fn waive(&mut self, name: &str, is_waived: bool, now: Moment, changes: &mut Changes<Steered>) {
+    pub(crate) fn waive(&mut self, name: &str, is_waived: bool, now: Moment) {
         let name = Arc::from(name);
         self.members.entry(Arc::clone(&name)).or_default().is_waived = is_waived;
-        self.revise(&name, now, changes);
-        self.settle(now, changes);
-    }
-}
-
-impl TableLogic for Steering {
-    type View = Steered;
-
-    fn types(&self) -> Vec<StateType> {
-        vec![BuiltIn::FloorWaiver.state_type()]
+        self.revise(&name, now);
+        self.settle(now);
     }
 
-    fn views(&self) -> Arc<Views<Steered>> {
-        Arc::clone(&self.views)
-    }
-
-    fn on_change(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<Steered>) {
-        if let Some(record) = change.record() {
-            self.waive(&record.key, matches!(change, StateChange::Put { .. }), now, changes);
-        }
-    }
-
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<Steered>) {
+    pub(crate) fn handle_timeout(&mut self, now: Moment) {
         while self.awaited.first().is_some_and(|(until, _)| *until <= now) {
             let Some((_, name)) = self.awaited.pop_first() else { break };
-            self.revise(&name, now, changes);
+            self.revise(&name, now);
         }
         self.unsettled.extend(self.timed.iter().cloned());
-        self.settle(now, changes);
+        self.settle(now);
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
+    pub(crate) fn next_timeout(&self) -> Option<Moment> {
         let pools = self.timed.iter().filter_map(|pool| self.pools.get(pool)?.checks_until);
         pools.chain(self.awaited.first().map(|(until, _)| *until)).min()
-    }
-
-    // Steering reads only waivers, which expire by themselves, and writes no records.
-
-    fn set_live(&mut self, _: Arc<Live>, _: Moment, _: &mut Changes<Steered>) {}
-
-    fn begin_reading(&mut self, _: bool, _: Moment) {}
-
-    fn end_reading(&mut self, _: Moment, _: &mut Changes<Steered>) {}
-
-    fn has_writes(&self) -> bool {
-        false
-    }
-
-    fn take_writes(&mut self, _: Moment) -> Vec<TableWrite> {
-        Vec::new()
-    }
-
-    fn retry(&mut self, _: &TableWrite) {}
-
-    fn unreadable(&self) -> u64 {
-        0
     }
 }

@@ -14,6 +14,7 @@ const HALF: MinReady = MinReady::percent(50);
 struct Node {
     steering: Steering,
     now: Moment,
+    decisions: BTreeMap<String, Arc<Steered>>,
 }
 
 fn rules() -> SteeringRules {
@@ -28,7 +29,7 @@ fn entry(address: &str) -> Backend {
 impl Node {
     /// A synced node whose pool `web` has a backend for each letter.
     fn with(rules: SteeringRules, names: &str) -> Self {
-        let mut node = Self { steering: Steering::new(rules), now: Moment::ZERO };
+        let mut node = Self { steering: Steering::new(rules), now: Moment::ZERO, decisions: BTreeMap::new() };
         names.chars().for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
         node.act(Steering::on_synced);
         node
@@ -36,18 +37,26 @@ impl Node {
 
     /// Restarts from the memory. The tables then deliver `names`, and `drained` in the order of their age.
     fn restarted(&self, names: &str, drained: &str) -> Self {
-        let mut node = Self { steering: Steering::new(self.steering.rules.clone()), now: Moment::ZERO };
+        let mut node = Self {
+            steering: Steering::new(self.steering.rules.clone()),
+            now: Moment::ZERO,
+            decisions: BTreeMap::new(),
+        };
         let memory = Memory::decode(&self.steering.memory().unwrap().encode()).unwrap();
-        node.act(|steering, now, changes| steering.restore(memory, now, changes));
+        node.act(|steering, now| steering.restore(memory, now));
         drained.chars().for_each(|name| node.drain(name, false));
         names.chars().for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
         node.act(Steering::on_synced);
         node
     }
 
-    fn act<R>(&mut self, act: impl FnOnce(&mut Steering, Moment, &mut Changes<Steered>) -> R) -> R {
+    fn act<R>(&mut self, act: impl FnOnce(&mut Steering, Moment) -> R) -> R {
         self.now += Duration::from_secs(1);
-        act(&mut self.steering, self.now, &mut Changes::new(false))
+        let result = act(&mut self.steering, self.now);
+        for name in std::mem::take(&mut self.steering.changed) {
+            self.decisions.insert(name.to_string(), Arc::new(self.steering.decision(&name)));
+        }
+        result
     }
 
     fn wait(&mut self, span: Duration) {
@@ -57,7 +66,7 @@ impl Node {
     }
 
     fn learn(&mut self, name: char, fact: Fact) {
-        self.act(|steering, now, changes| steering.learn(&name.to_string().into(), fact, now, changes));
+        self.act(|steering, now| steering.learn(&name.to_string().into(), fact, now));
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
@@ -89,7 +98,7 @@ impl Node {
     }
 
     fn of(&self, name: char) -> Arc<Steered> {
-        self.steering.views.get(&name.to_string()).unwrap_or_default()
+        self.decisions.get(&name.to_string()).cloned().unwrap_or_default()
     }
 
     fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
@@ -106,7 +115,7 @@ impl Node {
         let is_ready = |it: &Steered| {
             it.entry.is_some() && !(it.is_drained || it.is_disabled || it.is_down || it.is_broken)
         };
-        self.steering.views.all().into_iter().filter(|(_, it)| is_ready(it)).map(|(name, _)| name).collect()
+        self.decisions.clone().into_iter().filter(|(_, it)| is_ready(it)).map(|(name, _)| name).collect()
     }
 }
 
@@ -216,7 +225,7 @@ fn an_obeyed_order_stays_through_failures_and_a_restart() {
 
 #[test]
 fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
-    let mut node = Node { steering: Steering::new(rules()), now: Moment::ZERO };
+    let mut node = Node { steering: Steering::new(rules()), now: Moment::ZERO, decisions: BTreeMap::new() };
     "ba".chars().for_each(|name| node.drain(name, false));
     "ab".chars().for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
     assert!(node.of('a').is_drained && node.of('b').drain_hold.is_some(), "it neither uses nor confirms");
@@ -262,7 +271,7 @@ fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
     assert_eq!(node.ready(), "x");
     node.list('x', None);
     assert_eq!(node.restarted("", "").ready(), "x");
-    node.act(|steering, now, changes| steering.waive("x", true, now, changes));
+    node.act(|steering, now| steering.waive("x", true, now));
     assert_eq!(node.ready(), "");
 }
 
@@ -291,7 +300,7 @@ fn a_new_backend_without_a_route_from_this_node_keeps_waiting() {
 fn an_order_is_held_by_any_pool_of_a_balancer() {
     let mut node = Node::with(rules(), "abcd");
     let pools = [("api".into(), [("a".into(), PoolMember::Unchecked)].into())].into();
-    node.act(|steering, now, changes| steering.configure("haproxy", pools, now, changes));
+    node.act(|steering, now| steering.configure("haproxy", pools, now));
     let margins: Vec<_> = node
         .steering
         .margins_of(&[("a".into(), None)], &[])
@@ -319,7 +328,7 @@ fn an_address_outside_the_networks_leaves_the_previous_one() {
 fn a_frozen_node_keeps_its_orders_and_follows_its_own_checks_across_a_restart() {
     let mut node = Node::with(SteeringRules::default(), "abcd");
     node.drain('a', false);
-    assert!(node.act(|steering, now, changes| steering.set_frozen(true, now, changes)));
+    assert!(node.act(|steering, now| steering.set_frozen(true, now)));
     let mut node = node.restarted("abc", "b");
     node.check('c', Unhealthy, Healthy);
     assert_eq!(
@@ -328,7 +337,7 @@ fn a_frozen_node_keeps_its_orders_and_follows_its_own_checks_across_a_restart() 
     );
     node.check('d', Healthy, Unhealthy);
     assert_eq!(node.ready(), "bc");
-    node.act(|steering, now, changes| steering.set_frozen(false, now, changes));
+    node.act(|steering, now| steering.set_frozen(false, now));
     assert_eq!((node.ready(), node.steering.memory()), ("a".into(), None));
 }
 

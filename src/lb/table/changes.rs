@@ -10,10 +10,22 @@ use std::{
 use futures_core::Stream;
 
 use crate::{
-    driver::{Listening, Publishable},
+    driver::{Driver, Listening, Publishable, Subscribers},
     lb::views::Views,
     util::sync::DeferredLogs,
 };
+
+/// Capacity of the change queues into and out of a table. A joining node gets records faster than a table applies them, and
+/// a death may change all views at once. A queued change costs about 300 bytes.
+pub(super) const ROOM: usize = 65_536;
+
+pub(in crate::lb) type TableSubscribers<V> = Arc<Subscribers<Change<V>>>;
+
+pub(in crate::lb) fn table_subscribers<V: Clone + Send + Sync + 'static>(
+    driver: &Driver,
+) -> TableSubscribers<V> {
+    Arc::new(Subscribers::new(Arc::clone(driver.threads())).with_room(ROOM))
+}
 
 /// A change in a table, as delivered by [`changes`](crate::lb::HealthTable::changes).
 ///
@@ -90,8 +102,14 @@ impl<V: Clone + Send + Sync + 'static> fmt::Debug for ChangeStream<V> {
 /// The changes made during one call; only collected if there are subscribers.
 pub(crate) struct Changes<V> {
     wanted: bool,
-    pub(super) all: Vec<Change<V>>,
+    all: Vec<Change<V>>,
     pub(in crate::lb) lines: DeferredLogs<'static>,
+}
+
+impl<V> Default for Changes<V> {
+    fn default() -> Self {
+        Self::new(true)
+    }
 }
 
 impl<V> Changes<V> {
@@ -107,6 +125,24 @@ impl<V> Changes<V> {
         if self.wanted {
             self.all.push(Change::Changed { key: key.into(), old, new });
         }
+    }
+
+    pub(in crate::lb) fn new_views(&self) -> impl Iterator<Item = (Arc<str>, Option<&Arc<V>>)> {
+        self.all.iter().filter_map(|change| match change {
+            Change::Changed { key, new, .. } => Some((key.as_str().into(), new.as_ref())),
+            Change::Lagged { .. } => None,
+        })
+    }
+
+    /// Queues the changes for the subscribers. No callback runs here.
+    pub(in crate::lb) fn publish(self, subscribers: &TableSubscribers<V>, lines: &mut DeferredLogs<'static>)
+    where
+        V: Clone + Send + Sync + 'static,
+    {
+        for change in self.all {
+            subscribers.publish(change);
+        }
+        lines.append(self.lines);
     }
 
     /// Replaces a key's view and records that, unless the view is unchanged.

@@ -1,178 +1,276 @@
-//! Keeps a table up to date with the store and the membership, across restarts of the node.
+//! Keeps a host up to date with the store and the membership, across restarts of the node.
+//!
+//! Each table has a *lane* in the feed. The lanes take turns, so that a drain does not wait behind a backlog of checks.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak, atomic::Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
 use std::{ops::ControlFlow, time::Duration};
 
 use tokio::sync::mpsc;
 
-use crate::driver::{Driver, TableInput};
-use crate::map::link::{FeedLink, Moment, NextTurn};
-use crate::{StateChange, StateStream, StateType};
+use super::{FeedInput, HostedState, TableHost, changes::ROOM, writes::Flush};
+use crate::driver::{Driver, RecordCheck, TableInput};
+use crate::lb::live_nodes::{Live, has_tables};
+use crate::map::link::{FeedThread, Moment, NextTurn};
+use crate::util::debug_log::LogPause;
+use crate::util::sync::{DeferredLogs, lock, try_lock, write};
+use crate::{Error, StateChange, StateStream, StateType};
 
-/// Capacity of the change queues into a follower and out of a table. A joining node gets records faster than a table
-/// applies them, and a death may change all views at once. A queued change costs about 300 bytes.
-pub(crate) const ROOM: usize = 65_536;
-/// Changes applied under one lock, so that readers never wait for long.
-const SLICE: usize = 512;
+/// Changes applied under one lock, so that readers and other lanes never wait for long.
+const SLICE: usize = 128;
+/// How long a write that was refused waits.
+const RETRY: Duration = Duration::from_millis(50);
 
-/// A copy of some types of the store. Its feed makes one call at a time.
-pub(crate) trait Follower: Send + Sync + 'static {
-    fn link(&self) -> &FeedLink;
+type AnyHost = TableHost<dyn HostedState>;
 
-    /// Notes that the copy may have records which the store lacks.
-    fn reset(&self, driver: &Driver, cause: ResetCause);
-    /// Reads the members again; `is_joining` while the node waits for its sync. Returns when to repeat that without news.
-    fn update_members(&self, driver: &Driver, is_joining: bool) -> Option<Moment>;
-    /// Applies changes, each with the epoch of [`TableInput::Record`].
-    fn apply(&self, driver: &Driver, changes: &[(StateChange, u64)]);
-    /// Drops the records that the store has not had since the reset.
-    fn end_reading(&self);
-    /// Does a slice of the follower's own work. Returns whether more is due.
-    fn work(&self, driver: &Driver) -> bool;
-    fn next_timeout(&self) -> Option<Moment>;
-
-    /// Notes that the copy has the initial sync of this run.
-    fn note_synced(&self, run: u64);
-    /// Notes that the copy has the saved state on which an unsynced node has fallen back.
-    fn note_restored(&self);
+pub(in crate::lb) struct Feed {
+    host: Weak<AnyHost>,
+    lanes: Vec<Lane>,
+    /// When refused writes are tried again, and the number of tables that have some.
+    retry: Option<(Moment, usize)>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ResetCause {
-    /// The store is new to the follower, and lacks its writes. A full read follows.
-    NewStore,
-    /// The follower has missed changes. A full read follows.
-    Lagged,
-    /// The node does not run.
-    Stopped,
-    /// The settings keep one of the types from being shared.
-    SwitchedOff,
-}
-
-pub(crate) struct Feed {
-    follower: Weak<dyn Follower>,
+/// A table's claim to its types. The feed ends when the last claim is dropped.
+pub(in crate::lb) struct Attachment {
+    host: Arc<AnyHost>,
     types: Vec<StateType>,
-    streams: Vec<StateStream>,
-    /// How long the follower keeps its earlier records while the node waits for its sync.
-    patience: Duration,
-    /// The number of the node's run that was read last.
-    run: u64,
-    /// When the follower's view of the members changes by itself.
-    members_until: Option<Moment>,
-    /// The follower has not read everything that the store will hold once the node is synced.
-    is_reading: bool,
-    /// Streams that have not yet reported the node as synced.
-    unsynced: usize,
-    /// When the feed stops waiting for the sync.
-    synced_by: Moment,
-    /// Dropped to wake callers that wait for the follower to catch up.
-    marks: Vec<mpsc::Sender<()>>,
+    pub(super) feeding: Arc<Mutex<()>>,
+}
+
+impl Attachment {
+    /// Holds the table's lane, so that no change of the store comes between a direct write and the logic noting it.
+    pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
+        let feeding = lock(&self.feeding);
+        let result = write();
+        drop(feeding);
+        self.host.link.wake();
+        result
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        let mut attached = lock(&self.host.attached); // writes end before another table can attach
+        attached.retain(|of| !self.types.contains(of));
+        if attached.is_empty() {
+            self.host.link.close();
+        }
+        drop(attached);
+        if let Some(driver) = self.host.link.driver() {
+            driver.detach(&self.types);
+        }
+    }
+}
+
+/// The result of a turn. That of the feed is the greatest of its lanes'.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Turn {
+    Idle,
+    /// Only further changes wait, which may never end.
+    Behind,
+    /// A full read or the writes are unfinished.
+    Busy,
+    /// The cluster is gone.
+    Over,
 }
 
 impl Feed {
-    /// Feeds the follower the store's current records, on the caller's thread.
-    pub(crate) fn new(
+    pub(in crate::lb) fn new<S: HostedState>(host: &Arc<TableHost<S>>) -> Self {
+        Self { host: Arc::<TableHost<S>>::downgrade(host), lanes: Vec::new(), retry: None }
+    }
+
+    fn host(&self) -> Arc<AnyHost> {
+        self.host.upgrade().expect("the caller has the host until the feed starts")
+    }
+
+    /// Adds a lane for the types of one table, which waits `absence` for a vanished node and for the sync.
+    pub(in crate::lb) fn attach(
+        &mut self,
         driver: &Arc<Driver>,
-        follower: &Arc<dyn Follower>,
-        types: &[StateType],
-        patience: Duration,
-    ) -> Self {
-        let mut feed = Self {
-            follower: Arc::downgrade(follower),
-            types: types.to_vec(),
-            streams: types.iter().map(|state_type| driver.watch_for_table(state_type, ROOM)).collect(),
-            patience,
-            run: 0,
-            members_until: None,
-            is_reading: false,
-            unsynced: 0,
-            synced_by: Moment::ZERO,
+        types: Vec<StateType>,
+        absence: Duration,
+        check: RecordCheck,
+    ) -> Result<Attachment, Error> {
+        driver.attach(&types, check)?;
+        let host = self.host();
+        lock(&host.attached).extend_from_slice(&types);
+        let feeding = Arc::default();
+        let mut lane = Lane {
+            types: types.clone(),
+            streams: types.iter().map(|of| driver.watch_for_table(of, ROOM)).collect(),
+            absence,
+            feeding: Arc::clone(&feeding),
+            live: Arc::new(Live::alone(driver.node_id())),
+            progress: LaneProgress::default(),
             marks: Vec::new(),
         };
-        feed.start_reading(driver, &**follower, ResetCause::NewStore);
-        let mut idle = Context::from_waker(Waker::noop());
-        while feed.turn(&**follower, &mut idle) == Turn::Busy {}
-        feed
+        lane.start_reading(driver, &host, true);
+        self.lanes.push(lane);
+        Ok(Attachment { host, types, feeding })
     }
 
-    /// Does all pending work and returns how long to sleep. Breaks once the follower or the cluster is gone.
-    pub(crate) fn work(&mut self, cx: &mut Context<'_>) -> NextTurn {
-        loop {
-            let Some(follower) = self.follower.upgrade() else { return ControlFlow::Break(()) };
-            let link = follower.link();
-            link.set_waker(cx);
-            // Checked after the waker is set, so that a later close wakes this thread.
-            if link.is_closed() {
-                return ControlFlow::Break(());
-            }
-            match self.turn(&*follower, cx) {
-                Turn::Busy | Turn::Behind => {}
-                Turn::Idle => {
-                    let next = self.next_timeout(&*follower);
-                    return ControlFlow::Continue(next.map(|next| next.saturating_sub(link.now())));
-                }
-                Turn::Over => return ControlFlow::Break(()),
+    /// Feeds the store's current records on the caller's thread, and then goes on in the background.
+    pub(in crate::lb) fn start(mut self, thread: FeedThread) -> Result<(), Error> {
+        let host = self.host();
+        while self.turn(&host, &mut Context::from_waker(Waker::noop())) == Turn::Busy {}
+        host.link.spawn(thread, Box::new(move |cx| self.work(cx)))
+    }
+
+    /// Takes a turn, and returns how long to sleep. Breaks once the tables or the cluster are gone.
+    fn work(&mut self, cx: &mut Context<'_>) -> NextTurn {
+        let Some(host) = self.host.upgrade() else { return ControlFlow::Break(()) };
+        if host.link.set_waker(cx) {
+            host.look(HostedState::begin_callbacks);
+        }
+        // Checked after the waker is set, so that a later close wakes this thread.
+        let turn = if host.link.is_closed() { Turn::Over } else { self.turn(&host, cx) };
+        match turn {
+            Turn::Over => ControlFlow::Break(()),
+            Turn::Busy | Turn::Behind => ControlFlow::Continue(Some(Duration::ZERO)),
+            Turn::Idle => {
+                let of_lanes = self.lanes.iter().filter_map(|lane| lane.progress.next_timeout);
+                let all =
+                    of_lanes.chain(host.look(HostedState::next_timeout)).chain(self.retry.map(|(at, _)| at));
+                ControlFlow::Continue(all.min().map(|next| next.saturating_sub(host.link.now())))
             }
         }
     }
 
-    fn next_timeout(&self, follower: &dyn Follower) -> Option<Moment> {
-        let synced_by = self.is_reading.then_some(self.synced_by);
-        follower.next_timeout().into_iter().chain(synced_by).chain(self.members_until).min()
+    fn turn(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
+        let Some(driver) = host.link.driver() else { return Turn::Over };
+        let mut turn = Turn::Idle;
+        for lane in &mut self.lanes {
+            turn = turn.max(lane.turn(&driver, host, cx));
+        }
+        host.handle(&FeedInput::Timeout);
+        let is_settled = host.look(HostedState::is_settled);
+        if is_settled {
+            self.announce_sync(host);
+        }
+        if self.write(host) == Flush::More {
+            return turn.max(Turn::Busy);
+        }
+        for lane in &mut self.lanes {
+            if is_settled && lane.progress.is_whole() {
+                lane.marks.clear();
+            }
+        }
+        turn
     }
 
+    fn announce_sync(&self, host: &AnyHost) {
+        let run = self.lanes[0].progress.run;
+        let mut all = self.lanes.iter().map(|lane| &lane.progress);
+        let is_news = run != 0 && run != host.synced_run.load(SeqCst);
+        if !is_news || !all.clone().all(|lane| lane.run == run && lane.is_whole()) {
+            return;
+        }
+        if all.any(|lane| lane.reading_until.is_some()) {
+            host.handle(&FeedInput::Restored);
+        } else {
+            host.handle(&FeedInput::Synced);
+            host.synced_run.store(run, SeqCst);
+        }
+    }
+
+    fn write(&mut self, host: &AnyHost) -> Flush {
+        let now = host.link.now();
+        let writing = host.look(HostedState::tables_with_writes);
+        if self.retry.is_some_and(|(at, refused)| now < at && writing == refused) {
+            return Flush::Refused;
+        }
+        let flush = if writing == 0 { Flush::Whole } else { host.flush() };
+        self.retry =
+            (flush == Flush::Refused).then(|| (now + RETRY, host.look(HostedState::tables_with_writes)));
+        flush
+    }
+}
+
+struct Lane {
+    types: Vec<StateType>,
+    streams: Vec<StateStream>,
+    absence: Duration,
+    feeding: Arc<Mutex<()>>,
+    /// The members that the table was last given.
+    live: Arc<Live>,
+    progress: LaneProgress,
+    /// Dropped to wake callers that wait for the table to catch up.
+    marks: Vec<mpsc::Sender<()>>,
+}
+
+/// The state of a lane since its last reset.
+#[derive(Default)]
+struct LaneProgress {
+    /// The number of the node's run; 0 while it is stopped.
+    run: u64,
+    /// Until the table has all that the store will hold once the node is synced: when it stops waiting for that.
+    reading_until: Option<Moment>,
+    /// Streams that have not yet reported the node as synced.
+    unsynced: usize,
+    /// The table has the saved state on which an unsynced node has fallen back.
+    is_restored: bool,
+    /// When the table's view of the members changes by itself.
+    members_until: Option<Moment>,
+    next_timeout: Option<Moment>,
+}
+
+impl LaneProgress {
+    fn is_whole(&self) -> bool {
+        self.reading_until.is_none() || self.is_restored
+    }
+
+    fn is_joining(&self, now: Moment) -> bool {
+        self.unsynced > 0 && self.reading_until.is_some_and(|until| now < until)
+    }
+}
+
+impl Lane {
     /// Reads and applies one slice of changes.
-    fn turn(&mut self, follower: &dyn Follower, cx: &mut Context<'_>) -> Turn {
-        let Some(driver) = follower.link().driver() else { return Turn::Over };
+    fn turn(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
+        self.progress.next_timeout = None;
+        let feeding = Arc::clone(&self.feeding);
+        let Some(_feeding) = try_lock(&feeding) else { return Turn::Idle };
         // Asked first: the restored records are then in the streams already.
-        let has_fallen_back = self.is_reading && driver.fallback().is_some();
+        let had_fallen_back = self.has_fallen_back(driver);
         let Some(slice) = self.read_slice(cx) else { return Turn::Over };
         let is_full = slice.len() >= SLICE;
-        self.apply(&driver, follower, slice);
-        let is_catching_up = self.streams.iter().any(StateStream::is_catching_up);
-        if self.is_reading && !is_catching_up && self.is_synced(follower.link().now()) {
-            self.is_reading = false;
-            follower.end_reading();
-            self.update_members(&driver, follower);
-            follower.note_synced(self.run);
-        }
-        let has_more_work = follower.work(&driver);
-        if has_more_work || is_catching_up {
+        self.apply(driver, host, slice);
+        if self.streams.iter().any(StateStream::is_catching_up) {
             return Turn::Busy;
         }
-        if !self.is_reading {
-            self.marks.clear();
+        if self.progress.reading_until.is_some() && !self.progress.is_joining(host.link.now()) {
+            self.progress.reading_until = None;
+            host.handle(&FeedInput::EndReading(&self.types[0]));
+            self.update_members(driver, host);
         }
         if is_full {
             return Turn::Behind;
         }
-        if self.is_reading && has_fallen_back {
-            follower.note_restored();
-            self.marks.clear();
-        } else if self.is_reading && driver.fallback().is_some() {
-            return Turn::Busy; // it has fallen back during this turn
-        }
-        Turn::Idle
+        let progress = &mut self.progress;
+        progress.is_restored = had_fallen_back;
+        progress.next_timeout = progress.reading_until.into_iter().chain(progress.members_until).min();
+        if !had_fallen_back && self.has_fallen_back(driver) { Turn::Busy } else { Turn::Idle }
+    }
+
+    fn has_fallen_back(&self, driver: &Driver) -> bool {
+        self.progress.reading_until.is_some() && driver.fallback().is_some()
     }
 
     /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the slice is full.
     fn read_slice(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
         let mut slice = Vec::new();
         for stream in &mut self.streams {
-            while slice.len() < SLICE {
-                match stream.poll_news(cx) {
-                    Poll::Ready(Some(news)) => slice.push(news),
-                    Poll::Ready(None) => return None,
-                    Poll::Pending => break,
-                }
+            while slice.len() < SLICE
+                && let Poll::Ready(news) = stream.poll_news(cx)
+            {
+                slice.push(news?);
             }
         }
         Some(slice)
     }
 
-    fn apply(&mut self, driver: &Driver, follower: &dyn Follower, slice: Vec<TableInput>) {
-        let mut has_member_news = self.members_until.is_some_and(|until| until <= follower.link().now());
+    fn apply(&mut self, driver: &Driver, host: &AnyHost, slice: Vec<TableInput>) {
+        let mut has_member_news = self.progress.members_until.is_some_and(|until| until <= host.link.now());
         let mut changes = Vec::new();
         let mut has_lagged = false;
         for news in slice {
@@ -180,74 +278,86 @@ impl Feed {
                 TableInput::Record(StateChange::Lagged { .. }, _) => has_lagged = true,
                 TableInput::Record(change, epoch) => changes.push((change, epoch)),
                 TableInput::Members => has_member_news = true,
-                TableInput::Synced => self.unsynced = self.unsynced.saturating_sub(1),
+                TableInput::Synced => {
+                    self.progress.unsynced = self.progress.unsynced.saturating_sub(1);
+                    self.progress.is_restored = false;
+                }
                 TableInput::Reset => {
-                    follower.apply(driver, &std::mem::take(&mut changes)); // from the previous run
-                    self.start_reading(driver, follower, ResetCause::NewStore);
+                    pass_records(driver, host, std::mem::take(&mut changes)); // from the previous run
+                    self.start_reading(driver, host, true);
                 }
                 TableInput::Mark(mark) => self.marks.push(mark),
             }
         }
         if has_lagged {
-            self.start_reading(driver, follower, ResetCause::Lagged);
+            self.start_reading(driver, host, false);
         }
-        if has_member_news {
+        if has_member_news && !self.is_switched_off(driver) {
             // Membership first, so that a returning node is alive before its records are applied.
-            self.update_members(driver, follower);
+            self.update_members(driver, host);
         }
-        follower.apply(driver, &changes);
+        pass_records(driver, host, changes);
     }
 
-    /// Starts a full read for this cause, unless there is no store to read.
-    fn start_reading(&mut self, driver: &Driver, follower: &dyn Follower, cause: ResetCause) {
-        let is_off = self.is_switched_off(driver);
-        let run = driver.run_id();
-        self.is_reading = !is_off && run.is_some();
-        self.run = run.unwrap_or_default();
-        self.members_until = None;
-        if is_off {
-            follower.reset(driver, ResetCause::SwitchedOff);
-            follower.note_synced(self.run);
-            return;
+    /// Starts a full read, unless there is no store to read. A store that `is_new` lacks the table's writes.
+    fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
+        let of = &self.types[0];
+        self.progress = LaneProgress { run: driver.run_id().unwrap_or(0), ..LaneProgress::default() };
+        if self.is_switched_off(driver) {
+            // Other nodes' records get no more updates, so drop them.
+            host.handle(&FeedInput::BeginReading { of, is_new: false });
+            host.handle(&FeedInput::EndReading(of));
+            self.set_live(host, Live::alone(driver.node_id()));
+        } else if self.progress.run == 0 {
+            self.set_live(host, self.live.stopped());
+        } else {
+            self.progress.unsynced = if driver.is_synced() { 0 } else { self.streams.len() };
+            self.progress.reading_until = Some(host.link.now() + self.absence);
+            for stream in &mut self.streams {
+                stream.read_again();
+            }
+            host.handle(&FeedInput::BeginReading { of, is_new });
+            self.update_members(driver, host);
         }
-        if !self.is_reading {
-            follower.reset(driver, ResetCause::Stopped);
-            return;
-        }
-        let is_synced = driver.is_synced();
-        self.unsynced = if is_synced { 0 } else { self.streams.len() };
-        for stream in &mut self.streams {
-            stream.read_again();
-        }
-        self.synced_by = follower.link().now() + self.patience;
-        follower.reset(driver, cause);
-        self.update_members(driver, follower);
     }
 
     fn is_switched_off(&self, driver: &Driver) -> bool {
-        self.types.iter().any(|state_type| driver.switch_off(state_type).is_some())
+        self.types.iter().any(|of| driver.switch_off(of).is_some())
     }
 
-    /// Whether the node is synced, or has waited long enough for a peer.
-    fn is_synced(&self, now: Moment) -> bool {
-        self.unsynced == 0 || now >= self.synced_by
+    fn update_members(&mut self, driver: &Driver, host: &AnyHost) {
+        self.progress.members_until = None;
+        let Some(members) = driver.presences(has_tables) else { return };
+        let now = host.link.now();
+        let members =
+            members.into_iter().map(|(id, it, since)| (id, it, host.link.moment_of(since + self.absence)));
+        let (live, until) = Live::of(driver.node_id(), members, now);
+        self.progress.members_until = until;
+        self.set_live(host, if self.progress.is_joining(now) { live.joining(&self.live) } else { live });
     }
 
-    fn update_members(&mut self, driver: &Driver, follower: &dyn Follower) {
-        if !self.is_switched_off(driver) {
-            let is_joining = self.is_reading && !self.is_synced(follower.link().now());
-            self.members_until = follower.update_members(driver, is_joining);
+    fn set_live(&mut self, host: &AnyHost, live: Live) {
+        if live != *self.live {
+            self.live = Arc::new(live);
+            host.handle(&FeedInput::Members(&self.types[0], &self.live));
         }
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// A full read or the follower's own work is unfinished.
-    Busy,
-    /// Only further changes wait, which may never end.
-    Behind,
-    Idle,
-    /// The cluster is gone.
-    Over,
+/// Passes changes of records, without those of this node's registers that it has undone since.
+///
+/// A table shows its own reports at once, so a late echo would bring a withdrawn one back.
+fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, u64)>) {
+    if changes.is_empty() {
+        return;
+    }
+    let _pause = LogPause::begin();
+    let mut lines = DeferredLogs::default();
+    let _no_writes = lock(&host.attached);
+    driver.drop_undone_echoes(&mut changes);
+    let mut state = write(&host.state);
+    let now = host.link.now();
+    for (change, epoch) in &changes {
+        state.handle(&FeedInput::Record(change, *epoch), now, &mut lines);
+    }
 }

@@ -10,12 +10,44 @@ use crate::{
         live_nodes::{ABSENCE, Live, Moment},
         registers::TableWrite,
     },
+    map::link::FeedThread,
 };
+
+/// An input from the cluster. A type stands for the table that has it.
+pub(crate) enum FeedInput<'a> {
+    /// A change of a record, with the epoch in which its source wrote it.
+    Record(&'a StateChange, u64),
+    Members(&'a StateType, &'a Arc<Live>),
+    BeginReading {
+        of: &'a StateType,
+        is_new: bool,
+    },
+    EndReading(&'a StateType),
+    Timeout,
+    /// All tables have the cluster's whole state.
+    Synced,
+    /// All tables have the saved state on which an unsynced node has fallen back.
+    Restored,
+}
+
+impl FeedInput<'_> {
+    /// `None` if the input is for all tables.
+    pub(crate) fn state_type(&self) -> Option<&StateType> {
+        match self {
+            Self::Record(change, _) => Some(&change.record()?.state_type),
+            Self::Members(of, _) | Self::BeginReading { of, .. } | Self::EndReading(of) => Some(of),
+            Self::Timeout | Self::Synced | Self::Restored => None,
+        }
+    }
+}
 
 /// The rules of a table: a state machine without clock, thread or cluster.
 pub(crate) trait TableLogic: Send + Sync + 'static {
     /// The value that readers see under a key.
     type View: Clone + Send + Sync + 'static;
+
+    /// The thread of a table that is attached alone.
+    const THREAD: FeedThread = FeedThread::Own("phalanx-table");
 
     fn types(&self) -> Vec<StateType>;
     /// The views by key that readers see, if the table has any.
@@ -25,6 +57,17 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     /// How long the table waits for a node that has vanished.
     fn absence(&self) -> Duration {
         ABSENCE
+    }
+
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<Self::View>) {
+        match *input {
+            FeedInput::Record(change, epoch) => self.on_change(change, epoch, now, changes),
+            FeedInput::Members(_, live) => self.set_live(Arc::clone(live), now, changes),
+            FeedInput::BeginReading { is_new, .. } => self.begin_reading(is_new, now),
+            FeedInput::EndReading(_) => self.end_reading(now, changes),
+            FeedInput::Timeout => self.handle_timeout(now, changes),
+            FeedInput::Synced | FeedInput::Restored => {}
+        }
     }
 
     /// Applies a change of a record that its source wrote in `epoch`.

@@ -97,15 +97,15 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
 async fn a_drain_query_does_not_wait_for_the_core() {
     let cluster = fleet(1).await.remove(0);
     let drains = Drains::attach(&cluster).unwrap();
-    let table = &drains.table().shared;
+    let table = drains.table();
     std::thread::scope(|scope| {
         cluster.driver().read(|_| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
-            while table.feeding.try_lock().is_ok() {
+            while table.attachment.feeding.try_lock().is_ok() {
                 std::thread::yield_now(); // until it is about to write
             }
             for _ in 0..1_000 {
-                assert!(table.logic.try_read().is_ok());
+                assert!(table.host.state.try_read().is_ok());
                 std::thread::yield_now();
             }
         });
@@ -118,7 +118,7 @@ struct Asks(Arc<AttachedTable<HealthLogic>>, Arc<Mutex<Vec<bool>>>);
 
 impl<S: Subscriber> Layer<S> for Asks {
     fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
-        self.1.lock().unwrap().push(self.0.shared.logic.try_read().is_ok());
+        self.1.lock().unwrap().push(self.0.host.state.try_read().is_ok());
     }
 }
 
@@ -147,13 +147,13 @@ struct AsksDrains(Drains, Arc<Mutex<Vec<(&'static str, bool)>>>);
 
 impl<S: Subscriber> Layer<S> for AsksDrains {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let is_unlocked = self.0.table().shared.logic.try_read().is_ok();
+        let is_unlocked = self.0.table().host.state.try_read().is_ok();
         self.1.lock().unwrap().push((event.metadata().target(), is_unlocked));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_decision_in_another_tables_hook_is_logged_after_all_locks() {
+async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
     let cluster = fleet(1).await.remove(0);
     let attached = crate::lb::Fleet::attach(&cluster).unwrap();
     let lines = Arc::default();
@@ -165,6 +165,29 @@ async fn a_decision_in_another_tables_hook_is_logged_after_all_locks() {
     let lines = lines.lock().unwrap().clone();
     assert!(lines.contains(&("phalanx::lb::fleet", true)), "{lines:?}");
     assert!(lines.iter().all(|(_, is_unlocked)| *is_unlocked), "{lines:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withdrawn_report_does_not_return_during_a_full_read() {
+    let cluster = fleet(1).await.remove(0);
+    let circuits = CircuitBreakers::attach(&cluster).unwrap();
+    for is_read_again in [false, true] {
+        let mut changes = circuits.changes();
+        if is_read_again {
+            cluster.set_sync(&StateType::CIRCUIT_BREAKER, false).unwrap();
+            cluster.set_sync(&StateType::CIRCUIT_BREAKER, true).unwrap();
+        }
+        // The feed is a task of this runtime, so it reads all echoes afterwards.
+        for _ in 0..100 {
+            circuits.open("b", 1.0, Duration::from_secs(60)).unwrap();
+            circuits.close("b");
+        }
+        let mut count = 0;
+        while tokio::time::timeout(Duration::from_secs(1), changes.0.recv()).await.is_ok() {
+            count += 1;
+        }
+        assert_eq!(count, 200, "read again: {is_read_again}");
+    }
 }
 
 mod slow {
@@ -196,8 +219,11 @@ mod slow {
         std::thread::scope(|scope| {
             let looker = scope.spawn(|| {
                 while !over.load(SeqCst) {
-                    let [here, stored] = drains.keys_here_and_stored(&cluster, "b");
-                    assert_eq!(here, stored);
+                    drains.table().attachment.without_feed(|| {
+                        let stored =
+                            Vec::from_iter(cluster.states(&StateType::DRAIN).into_iter().map(|it| it.key));
+                        assert_eq!(drains.table().look(|logic| logic.keys("b")), stored);
+                    });
                 }
             });
             for _ in 0..rounds {

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::{Shared, logic::TableLogic};
+use super::{HostedState, TableHost};
 use crate::{
     Error,
     driver::Driver,
     lb::registers::TableWrite,
     types::error::OneLine,
-    util::sync::{lock, read, write},
+    util::sync::{lock, write},
 };
 
 /// The result of one batch of writes.
@@ -22,26 +22,31 @@ pub(super) enum Flush {
     Refused,
 }
 
-impl<H: TableLogic> Shared<H> {
+impl<S: HostedState + ?Sized> TableHost<S> {
+    /// Performs the pending writes, as far as the core takes them.
+    pub(in crate::lb) fn flush_all(&self) {
+        while self.flush() == Flush::More {}
+    }
+
     /// Performs the next batch of pending writes.
     pub(super) fn flush(&self) -> Flush {
-        let _turn = lock(&self.turn);
-        if self.link.is_closed() {
-            return Flush::Whole; // another table may be there by now
-        }
-        let writes = write(&self.logic).take_writes(self.link.now());
-        let (refused, fault) = match self.link.driver() {
-            Some(driver) => perform(&driver, &writes),
+        let driver = self.link.driver();
+        let attached = lock(&self.attached);
+        let mut writes = write(&self.state).take_writes(self.link.now());
+        writes.retain(|write| attached.contains(&write.state_type)); // another table may have the type by now
+        let (refused, fault) = match &driver {
+            Some(driver) => perform(driver, &writes),
             None => (Vec::new(), None),
         };
         if refused.is_empty() {
-            return if read(&self.logic).has_writes() { Flush::More } else { Flush::Whole };
+            return if self.look(S::tables_with_writes) > 0 { Flush::More } else { Flush::Whole };
         }
-        let mut logic = write(&self.logic);
+        let mut state = write(&self.state);
         for write in refused {
-            logic.retry(write);
+            state.retry(write);
         }
-        drop(logic);
+        drop(state);
+        drop(attached);
         if let Some(error) = fault {
             self.warn_once(&error);
         }

@@ -1,11 +1,10 @@
 //! Tests of the tables' logic without a cluster.
 //!
-//! `converge` runs on the `model`; `rules`, `checks`, `late_feed`, `many` (paging) and `foreign` (bad values) test single rules.
+//! `converge` runs on the `model`; `rules`, `checks`, `many` (paging) and `foreign` (bad values) test single rules.
 
 mod checks;
 mod converge;
 mod foreign;
-mod late_feed;
 mod many;
 mod model;
 mod record_checks;

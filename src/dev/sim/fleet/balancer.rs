@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::{BACKENDS, Condition, flow_key, steered::SimSteering, tables::Tables};
+use super::{BACKENDS, Condition, flow_key, tables::Tables};
 use crate::{
     NodeId,
     dev::sim::{micros, process::Process},
@@ -15,7 +15,8 @@ use crate::{
         PoolMember,
         conntrack::Flow,
         counters::CounterView,
-        drain::{Carried, DrainView},
+        drain::{BalancerView, Carried, DrainView},
+        fleet::state::FleetState,
         health::{Health, HealthStatus},
         live_nodes::Moment,
         registers::TableWrite,
@@ -60,7 +61,7 @@ struct CachedViews {
 
 impl CachedViews {
     fn of(tables: &Tables) -> Self {
-        let (health, drains) = (tables.health.views(), tables.drains.views());
+        let (health, drains) = (tables.fleet.health.views(), tables.fleet.drains.views());
         let status = |name| health.look(name, |view| view.map(|view| view.status));
         Self {
             is_down: BACKENDS.map(|name| status(name) == Some(HealthStatus::Unhealthy)),
@@ -85,7 +86,6 @@ pub(super) struct BackendLook {
 
 pub(crate) struct SimBalancer {
     pub(super) tables: Tables,
-    pub(super) steering: SimSteering,
     pub(super) has_own_checks: bool,
     views: CachedViews,
     /// Its name in the drain table, if the table counts its connections, as it does for a `Fleet`.
@@ -110,22 +110,21 @@ pub(crate) struct SimBalancer {
 
 impl SimBalancer {
     pub(super) fn new(
-        tables: Tables,
-        steering: SimSteering,
+        mut tables: Tables,
         list: &BTreeSet<usize>,
         (is_terse, has_own_checks): (bool, bool),
         now: u64,
     ) -> Self {
-        steering.configure(list, if has_own_checks { PoolMember::Passing } else { PoolMember::Unchecked });
+        let member = if has_own_checks { PoolMember::Passing } else { PoolMember::Unchecked };
+        tables.configure(list, member, Duration::from_micros(now));
         // Stagger the balancers' checks.
         let phase =
             |backend: usize| now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000;
         let has = list.iter().map(|backend| (*backend, phase(*backend))).collect();
         Self {
-            steering,
             has_own_checks,
             views: CachedViews::default(),
-            counted_as: tables.pid.is_multiple_of(2).then(|| tables.drains.locals().add("proxy")),
+            counted_as: tables.pid.is_multiple_of(2).then(|| tables.fleet.drains.locals.add("proxy")),
             told: Default::default(),
             restarts_in_place: false,
             tables,
@@ -144,7 +143,6 @@ impl SimBalancer {
             self.tables.look_away(process);
         }
         let writes = self.tables.hear(process, now);
-        self.steering.advance(self.tables.is_synced(), now);
         if std::mem::take(&mut self.tables.is_touched) {
             self.views = CachedViews::of(&self.tables);
         }
@@ -153,15 +151,14 @@ impl SimBalancer {
 
     /// Renews the copies after a report of its own.
     fn read_own_reports(&mut self) {
-        let Tables { health, drains, counters, .. } = &self.tables;
-        if health.has_writes() || drains.has_writes() || counters.has_writes() {
+        if self.tables.fleet.tables_with_writes() > 0 || self.tables.counters.has_writes() {
             self.views = CachedViews::of(&self.tables);
         }
     }
 
     /// Prepares for its node's leave. A goodbye says that nothing is open, except what a drain under way has counted.
     pub(super) fn leave(&mut self, in_place: bool, now: u64) {
-        let is_counted = self.counted_as.is_some() && !self.tables.drains.has_writes();
+        let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
         for (open, drain) in self.open.iter_mut().zip(&self.views.drains) {
             if !is_counted || drain.is_none() {
                 open.clear();
@@ -178,28 +175,31 @@ impl SimBalancer {
 
     /// Whether some balancer's breaker for the backend counts here.
     pub(super) fn sees_breaker(&self, backend: usize) -> bool {
-        let sees = self.tables.circuits.view(BACKENDS[backend]).is_some();
+        let sees = self.tables.fleet.circuits.view(BACKENDS[backend]).is_some();
         (sees && !self.does(Defect::IgnoresCircuits)) || self.does(Defect::NeverClosesCircuits)
     }
 
     /// Whether it opens connections to the backend.
     pub(super) fn uses(&self, backend: usize) -> bool {
         let follows_fleet = !self.has_own_checks || self.does(Defect::DoubtsOwnChecks);
-        let is_failing =
-            if follows_fleet { self.steering.is_failing(backend) } else { self.fails_here(backend) };
-        !self.steering.is_drained(backend) && !is_failing
+        let is_failing = if follows_fleet {
+            self.tables.is(backend, |it| it.is_down || it.is_broken)
+        } else {
+            self.fails_here(backend)
+        };
+        !self.tables.is(backend, |it| it.is_drained) && !is_failing
     }
 
     /// Whether a checker that is gone found the backend healthy no earlier than another one found it unhealthy.
     pub(super) fn has_standing_objection(&self, backend: usize) -> bool {
-        let opinions = self.tables.health.status(BACKENDS[backend]).opinions;
+        let opinions = self.tables.fleet.health.status(BACKENDS[backend]).opinions;
         let with = |status| opinions.iter().filter(move |opinion| opinion.health.status == status);
         let is_later = |version| with(HealthStatus::Unhealthy).any(|against| against.version <= version);
         with(HealthStatus::Healthy).any(|opinion| opinion.is_past && is_later(opinion.version))
     }
 
     pub(super) fn look_at(&self, backend: usize) -> BackendLook {
-        let Tables { health, circuits, live, .. } = &self.tables;
+        let Tables { fleet: FleetState { health, circuits, .. }, live, .. } = &self.tables;
         let view = health.status(BACKENDS[backend]);
         let circuit = circuits.view(BACKENDS[backend]);
         let against = || view.opinions.iter().filter(|it| it.health.status == HealthStatus::Unhealthy);
@@ -207,7 +207,8 @@ impl SimBalancer {
         let own = view.opinions.iter().find(|it| it.node == live.me && !it.is_past).map(|it| &it.health);
         let has_opened = circuit.as_ref().is_some_and(|it| it.opinions.iter().any(|it| it.node == live.me));
         BackendLook {
-            is_out: self.steering.is_drained(backend) && !self.steering.holds_drain(backend),
+            is_out: self.tables.is(backend, |it| it.is_drained)
+                && !self.tables.is(backend, |it| it.drain_hold.is_some()),
             is_sound: against().next().is_none() && circuit.is_none(),
             fails: !self.has_own_checks
                 && own.map_or(view.verdict, |own| own.status) == HealthStatus::Unhealthy,
@@ -250,7 +251,6 @@ impl SimBalancer {
 
     fn check(&mut self, now: u64, backends: [Condition; BACKENDS.len()]) {
         let moment = Duration::from_micros(now);
-        let quiet = &mut Changes::new(false);
         let told = std::mem::take(&mut *self.tables.due.lock().expect("no thread panics with it"));
         for (backend, next) in &mut self.has {
             if told.iter().any(|target| **target == *BACKENDS[*backend]) {
@@ -266,12 +266,13 @@ impl SimBalancer {
             if self.found.get(&backend).is_none_or(|(found, _)| *found != status) {
                 self.found.insert(backend, (status, now));
             }
-            let is_news = self.tables.health.reported(name).is_none_or(|said| said.status != status);
+            let is_news = self.tables.fleet.health.reported(name).is_none_or(|said| said.status != status);
             if is_news || !self.is_terse || self.has_own_checks {
                 let mut health = Health::new(status, "checked");
                 health.is_unreachable =
                     status == HealthStatus::Unhealthy && backends[backend] == Condition::Refuses;
-                self.tables.health.report(name, health, 1, quiet);
+                self.tables
+                    .step(moment, |fleet, effects| fleet.health.report(name, health, 1, &mut effects.health));
             }
         }
         for (backend, next) in &mut self.has {
@@ -279,7 +280,11 @@ impl SimBalancer {
                 continue;
             }
             *next = now + micros(INTERVAL);
-            if !self.has_own_checks && !self.tables.health.take_turn(BACKENDS[*backend], moment, quiet) {
+            if !self.has_own_checks
+                && !self.tables.step(moment, |fleet, effects| {
+                    fleet.health.take_turn(BACKENDS[*backend], moment, &mut effects.health)
+                })
+            {
                 self.found.remove(backend);
                 continue;
             }
@@ -298,8 +303,8 @@ impl SimBalancer {
             ends.retain(|ends| *ends > now);
         }
         let (backend, _) = self.has[rng.usize(..self.has.len())];
-        if self.steering.is_drained(backend) {
-            let asked = self.tables.drains.asked();
+        if self.tables.is(backend, |it| it.is_drained) {
+            let asked = self.tables.fleet.drains.asked();
             asked.look(BACKENDS[backend], |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
         } else if self.uses(backend) {
             let lasts = if rng.u32(..10) == 0 { rng.u64(1..100) } else { rng.u64(1..5) };
@@ -326,20 +331,23 @@ impl SimBalancer {
             },
             None => Carried::default(),
         };
-        let (name, drains) = (BACKENDS[backend], &mut self.tables.drains);
+        let now = Duration::from_micros(now);
         if let Some(balancer) = &self.counted_as {
             if self.told[backend].replace(load) != Some(load) {
                 let told =
                     |(at, _): &(usize, u64)| (BACKENDS[*at].into(), self.told[*at].unwrap_or_default());
                 let carried = self.has.iter().map(told).collect();
-                drains.locals().update(balancer, |view| (view.carried, view.is_silent) = (carried, false));
-                drains.note_locals(None, false, Duration::from_micros(now), &mut Changes::new(false));
+                let report = BalancerView { carried, ..BalancerView::default() };
+                self.tables.fleet.drains.locals.balancers.insert(balancer.clone(), Arc::new(report));
+                self.tables.step(now, |fleet, _| fleet.drains.note_locals(None));
             }
         } else if let Some(view) = &self.views.drains[backend] {
             let done = load.open == 0 && load.obeys;
             let said = view.nodes.get(&self.tables.live.me).map(|said| (said.open, said.done));
             if said != Some((Some(load.open), done)) {
-                drains.advance(name, load.open, done, &mut Changes::new(false));
+                self.tables.step(now, |fleet, effects| {
+                    fleet.drains.advance(BACKENDS[backend], load.open, done, &mut effects.drains)
+                });
             }
         }
     }

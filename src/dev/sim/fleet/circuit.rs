@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{BACKENDS, Host, SimFleet, check};
 use crate::{
     dev::sim::{Pid, World, micros},
-    lb::{Breaker, CircuitState, table::Changes},
+    lb::{Breaker, CircuitState},
 };
 
 /// The latest breaker that a balancer opened.
@@ -33,7 +33,9 @@ impl SimFleet {
         let Some(balancer) = &mut self.hosts[host].balancer else { return };
         let breaker = Breaker { state: CircuitState::Open, error_rate: 1.0, period, recovered: false };
         let (tables, until) = (&mut balancer.tables, Some(Duration::from_micros(ends)));
-        tables.circuits.report(BACKENDS[backend], breaker, until, &mut Changes::new(false));
+        tables.step(Duration::from_micros(since), |fleet, effects| {
+            fleet.circuits.report(BACKENDS[backend], breaker, until, &mut effects.circuits)
+        });
         self.circuit = Some(OpenedCircuit {
             backend,
             host,

@@ -5,9 +5,8 @@ use std::time::Duration;
 #[cfg(test)]
 use super::Defect;
 use super::{
-    BACKENDS, CLIENTS, Host, Path, QUIET, SimBalancer, SimFleet, acts,
+    BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET, SimBalancer, SimFleet, acts,
     check::{self, PoolUse},
-    steered::{FLOOR, POOLS},
 };
 use crate::{
     dev::sim::{World, micros},
@@ -84,10 +83,9 @@ impl SimFleet {
             }
         }
         for backend in 0..BACKENDS.len() {
-            if self
-                .running()
-                .any(|(_, balancer)| balancer.open_at(backend) > 0 || balancer.steering.holds_drain(backend))
-            {
+            if self.running().any(|(_, balancer)| {
+                balancer.open_at(backend) > 0 || balancer.tables.is(backend, |it| it.drain_hold.is_some())
+            }) {
                 self.used[backend] = now;
             }
             for zone in 0..self.checked.len() {
@@ -137,7 +135,7 @@ impl SimFleet {
     /// Describes the reports and check results for a backend, for a failure message.
     fn known_of(&self, host: usize, backend: usize) -> String {
         let said = self.hosts[host].balancer.as_ref().map(|balancer| {
-            let view = balancer.tables.health.status(BACKENDS[backend]);
+            let view = balancer.tables.fleet.health.status(BACKENDS[backend]);
             view.opinions
                 .into_iter()
                 .map(|said| (said.node, said.health.status, said.is_past))
@@ -211,7 +209,7 @@ impl SimFleet {
             let before = balancer.looks[backend].replace(now).unwrap_or(now);
             found.has_lost_working |= now.is_out && !before.is_out && now.is_sound && before.is_sound;
             found.may_work += usize::from(!(now.is_out || (now.fails && before.fails)));
-            if balancer.steering.is_drained(backend) {
+            if balancer.tables.is(backend, |it| it.is_drained) {
                 continue;
             }
             let has_ground =

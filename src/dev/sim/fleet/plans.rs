@@ -6,7 +6,7 @@ use super::{BACKENDS, Condition, SimFleet, acts};
 use crate::{
     Options, StateType, Value,
     dev::sim::World,
-    lb::{drain::Drain, table::Changes},
+    lb::{drain::Drain},
     types::drain_key::{key_of, name_of},
 };
 
@@ -123,7 +123,8 @@ impl SimFleet {
         let Some(host) = self.any(world) else { return false };
         let (now, host, target) =
             (Duration::from_micros(world.now), &mut self.hosts[host], BACKENDS[backend]);
-        let Some(balancer) = host.balancer.as_mut().filter(|it| it.tables.drains.keys(target).is_empty())
+        let Some(balancer) =
+            host.balancer.as_mut().filter(|it| it.tables.fleet.drains.keys(target).is_empty())
         else {
             return false;
         };
@@ -131,7 +132,9 @@ impl SimFleet {
         let drain = Value::encode(&Drain::new("web", "test", "")).expect("an order can be encoded");
         let urgent = Options { ttl: None, urgent: true };
         let written = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
-        balancer.tables.drains.put_order(&written, now, &mut Changes::new(false));
+        balancer
+            .tables
+            .step(now, |fleet, effects| fleet.drains.put_order(&written, now, &mut effects.drains));
         self.ordered[backend] = world.now;
         true
     }
@@ -143,9 +146,10 @@ impl SimFleet {
         let host = &mut self.hosts[host];
         let Some(balancer) = &mut host.balancer else { return };
         self.cancelled[backend] = world.now;
-        for key in balancer.tables.drains.keys(BACKENDS[backend]) {
+        let now = Duration::from_micros(world.now);
+        for key in balancer.tables.fleet.drains.keys(BACKENDS[backend]) {
             if world.remove(&host.id, &StateType::DRAIN, &key).is_some() {
-                balancer.tables.drains.take_back(&key, &mut Changes::new(false));
+                balancer.tables.step(now, |fleet, effects| fleet.drains.take_back(&key, &mut effects.drains));
             }
         }
     }

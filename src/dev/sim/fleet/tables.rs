@@ -1,25 +1,37 @@
 //! Feeds one simulated node's tables from its core, like the real feeder but without threads.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
+use super::{BACKENDS, POOLS};
 use crate::{
-    NodeId, StateChange,
+    NodeId, StateType,
     dev::sim::{Pid, process::Process},
     lb::{
-        circuit_breaker::{CircuitRule, Circuits},
+        CircuitRule, FloorRules, MinReady, PoolMember,
         conntrack::{ConntrackRules, FlowKey, Flows, Handover},
         counters::Counted,
-        drain::Drained,
+        drain::{Drained, ProgramLoad},
+        fleet::state::{FleetEffects, FleetState},
         health::{HealthLogic, HealthRules},
         live_nodes::{ABSENCE, Live, Moment},
-        observations::Observations,
         registers::TableWrite,
-        table::{Changes, TableLogic},
+        steering::{Memory, Pools, Steered, Steering, SteeringRules},
+        table::{Changes, FeedInput, TableLogic},
     },
 };
+
+/// One type of each table.
+static TYPES: [StateType; 5] = [
+    StateType::HEALTH,
+    StateType::CIRCUIT_BREAKER,
+    StateType::DRAIN,
+    StateType::COUNTER,
+    StateType::CONNTRACK,
+];
 
 type Mailbox<T> = Arc<Mutex<Vec<T>>>;
 
@@ -35,9 +47,9 @@ pub(crate) struct Tables {
     joining: Option<Moment>,
     /// Set by every input, timer and write that may have changed a view.
     pub(super) is_touched: bool,
-    pub(crate) health: HealthLogic,
-    pub(crate) circuits: Observations<Circuits>,
-    pub(crate) drains: Drained,
+    pub(crate) fleet: FleetState,
+    /// Always empty: a simulated balancer reports its load.
+    program: ProgramLoad,
     pub(crate) counters: Counted,
     pub(crate) flows: Flows,
     /// Targets that the program should check at once.
@@ -64,22 +76,48 @@ impl Tables {
             live_until: None,
             joining: Some(now + ABSENCE),
             is_touched: true,
-            health: HealthLogic::new(HealthRules::default(), id.clone(), Box::new(turns)),
-            circuits: Observations::new(Circuits(CircuitRule::AtLeast(2)), id.clone()),
-            drains: Drained::new(id.clone(), ABSENCE),
+            fleet: FleetState::new(
+                id.clone(),
+                HealthLogic::new(HealthRules::default(), id.clone(), Box::new(turns)),
+                CircuitRule::AtLeast(2),
+                Drained::new(id.clone(), ABSENCE),
+                Steering::default(),
+            ),
+            program: ProgramLoad::default(),
             counters: Counted::new(id.clone()),
             flows: Flows::new(rules, id.clone(), Box::new(taken)),
             due,
             promoted,
         };
-        tables.each(&mut |logic| logic.begin_reading(true, now));
+        tables.start(pid, now);
         tables
+    }
+
+    pub(super) fn with_floor(mut self, floor: MinReady, memory: Option<Memory>, now: Moment) -> Self {
+        let floors = FloorRules { health: floor, orders: floor, pools: BTreeMap::new() };
+        self.fleet.steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
+        if let Some(memory) = memory {
+            self.step(now, |fleet, _| fleet.steering.restore(memory, now));
+        }
+        self
+    }
+
+    pub(super) fn configure(&mut self, list: &BTreeSet<usize>, member: PoolMember, now: Moment) {
+        let mut pools = Pools::new();
+        for backend in list {
+            pools.entry(POOLS[*backend].into()).or_default().insert(BACKENDS[*backend].into(), member);
+        }
+        self.step(now, |fleet, _| fleet.steering.configure("proxy", pools, now));
+    }
+
+    pub(super) fn is(&self, backend: usize, test: impl FnOnce(&Steered) -> bool) -> bool {
+        test(&self.fleet.row(BACKENDS[backend]).steered)
     }
 
     /// Tells the tables that their node has stopped, while the process goes on.
     pub(super) fn stop(&mut self, now: Moment) {
         let live = Arc::new(self.live.stopped());
-        self.each(&mut |logic| logic.set_live(Arc::clone(&live), now));
+        self.feed_each(now, |of| FeedInput::Members(of, &live));
         self.live = live;
     }
 
@@ -88,18 +126,47 @@ impl Tables {
         self.pid = pid;
         self.revision = u64::MAX;
         self.joining = Some(now + ABSENCE);
-        self.each(&mut |logic| {
-            logic.run_timers(now);
-            logic.begin_reading(true, now);
-        });
+        self.run_timers(now);
+        self.feed_each(now, |of| FeedInput::BeginReading { of, is_new: true });
     }
 
-    fn each(&mut self, act: &mut impl FnMut(&mut dyn Fed)) {
-        act(&mut self.health);
-        act(&mut self.circuits);
-        act(&mut self.drains);
-        act(&mut self.counters);
-        act(&mut self.flows);
+    pub(crate) fn step<R>(
+        &mut self,
+        now: Moment,
+        input: impl FnOnce(&mut FleetState, &mut FleetEffects) -> R,
+    ) -> R {
+        let mut effects = FleetEffects::default();
+        let result = input(&mut self.fleet, &mut effects);
+        self.fleet.decide(now, SystemTime::UNIX_EPOCH + now, &mut effects);
+        self.fleet.confirm(&self.program, now, &mut effects);
+        self.is_touched = true;
+        result
+    }
+
+    fn feed(&mut self, input: &FeedInput<'_>, now: Moment) {
+        self.step(now, |fleet, effects| fleet.handle(input, now, effects));
+        if input.state_type().is_none_or(|of| *of == StateType::COUNTER) {
+            self.counters.handle(input, now, &mut Changes::new(false));
+        }
+        if input.state_type().is_none_or(|of| *of == StateType::CONNTRACK) {
+            self.flows.handle(input, now, &mut Changes::new(false));
+        }
+    }
+
+    fn feed_each<'a>(&mut self, now: Moment, input: impl Fn(&'static StateType) -> FeedInput<'a>) {
+        for of in &TYPES {
+            self.feed(&input(of), now);
+        }
+    }
+
+    fn run_timers(&mut self, now: Moment) {
+        let is_due = |next: Option<Moment>| next.is_some_and(|next| next <= now);
+        while is_due(self.fleet.next_timeout())
+            || is_due(self.counters.next_timeout())
+            || is_due(self.flows.next_timeout())
+        {
+            self.feed(&FeedInput::Timeout, now);
+        }
     }
 
     pub(crate) const fn is_synced(&self) -> bool {
@@ -120,21 +187,24 @@ impl Tables {
         let is_outdated = self.live_until.is_some_and(|until| until <= now);
         let live = (revision != self.revision || has_joined || is_outdated).then(|| self.look(process, now));
         self.revision = revision;
-        let news = std::mem::take(&mut process.record.stored);
+        if let Some(live) = &live {
+            self.feed_each(now, |of| FeedInput::Members(of, live));
+        }
+        for (change, epoch) in std::mem::take(&mut process.record.stored) {
+            self.feed(&FeedInput::Record(&change, epoch), now);
+        }
+        if has_joined {
+            self.feed_each(now, FeedInput::EndReading);
+            self.feed(&FeedInput::Synced, now);
+        }
+        self.run_timers(now);
         let mut writes = Vec::new();
-        let mut is_touched = live.is_some() || !news.is_empty();
-        self.each(&mut |logic| {
-            if let Some(live) = &live {
-                logic.set_live(Arc::clone(live), now);
-            }
-            logic.feed(&news, now);
-            if has_joined {
-                logic.end_reading(now);
-            }
-            is_touched |= logic.run_timers(now);
-            logic.flush(now, &mut writes);
-        });
-        self.is_touched |= is_touched || !writes.is_empty();
+        while self.fleet.tables_with_writes() > 0 || self.counters.has_writes() || self.flows.has_writes() {
+            writes.extend(self.fleet.take_writes(now));
+            writes.extend(self.counters.take_writes(now));
+            writes.extend(self.flows.take_writes(now));
+            self.is_touched = true;
+        }
         writes
     }
 
@@ -150,57 +220,5 @@ impl Tables {
         self.live_until = until;
         self.live = Arc::new(live);
         Arc::clone(&self.live)
-    }
-}
-
-/// `TableLogic` with the view type erased.
-trait Fed {
-    fn begin_reading(&mut self, is_new: bool, now: Moment);
-    fn end_reading(&mut self, now: Moment);
-    fn set_live(&mut self, live: Arc<Live>, now: Moment);
-    fn feed(&mut self, news: &[(StateChange, u64)], now: Moment);
-    /// Returns whether any timer was due.
-    fn run_timers(&mut self, now: Moment) -> bool;
-    fn flush(&mut self, now: Moment, writes: &mut Vec<TableWrite>);
-}
-
-impl<H: TableLogic> Fed for H {
-    fn begin_reading(&mut self, is_new: bool, now: Moment) {
-        TableLogic::begin_reading(self, is_new, now);
-    }
-
-    fn end_reading(&mut self, now: Moment) {
-        TableLogic::end_reading(self, now, &mut Changes::new(false));
-    }
-
-    fn set_live(&mut self, live: Arc<Live>, now: Moment) {
-        TableLogic::set_live(self, live, now, &mut Changes::new(false));
-    }
-
-    fn feed(&mut self, news: &[(StateChange, u64)], now: Moment) {
-        if news.is_empty() {
-            return;
-        }
-        let types = self.types();
-        for (change, epoch) in news {
-            if change.record().is_some_and(|record| types.contains(&record.state_type)) {
-                self.on_change(change, *epoch, now, &mut Changes::new(false));
-            }
-        }
-    }
-
-    fn run_timers(&mut self, now: Moment) -> bool {
-        let mut was_due = false;
-        while self.next_timeout().is_some_and(|next| next <= now) {
-            self.handle_timeout(now, &mut Changes::new(false));
-            was_due = true;
-        }
-        was_due
-    }
-
-    fn flush(&mut self, now: Moment, writes: &mut Vec<TableWrite>) {
-        while self.has_writes() {
-            writes.extend(self.take_writes(now));
-        }
     }
 }

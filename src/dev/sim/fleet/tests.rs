@@ -6,13 +6,12 @@ use std::{
 };
 
 use super::{
-    BACKENDS, Condition, Defect, SimFleet,
+    BACKENDS, Condition, Defect, FLOOR, SimFleet,
     check::{self, PoolUse},
-    steered::FLOOR,
 };
 use crate::{
     dev::sim::{World, seeds},
-    lb::{MinReady, table::Changes},
+    lb::{MinReady},
 };
 
 const fn secs(secs: u64) -> Duration {
@@ -57,7 +56,7 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
         host.is_blind = index > 0;
         balancer.has_own_checks = index > 0 || defect.is_some();
         for name in BACKENDS {
-            balancer.tables.health.withdraw(name, &mut Changes::new(false)); // it may have taken turns so far
+            balancer.tables.step(std::time::Duration::from_micros(world.now), |fleet, effects| fleet.health.withdraw(name, &mut effects.health)); // it may have taken turns so far
         }
         balancer.defect = defect.filter(|_| index == 0);
     }

@@ -83,31 +83,39 @@ impl Fleet {
                 if what == 1 {
                     health.status = HealthStatus::Healthy;
                 }
-                tables.health.report(&target, health, 1, &mut Changes::new(true));
+                tables
+                    .step(now, |fleet, effects| fleet.health.report(&target, health, 1, &mut effects.health));
             }
-            2 => _ = tables.health.withdraw(&target, &mut Changes::new(true)),
+            2 => _ = tables.step(now, |fleet, effects| fleet.health.withdraw(&target, &mut effects.health)),
             3 | 4 => {
                 let period = if what == 3 { secs(2) } else { secs(10_000) };
                 let breaker =
                     Breaker { state: CircuitState::Open, error_rate: 0.5, period, recovered: false };
-                tables.circuits.report(&target, breaker, Some(now + period), &mut Changes::new(true));
+                tables.step(now, |fleet, effects| {
+                    fleet.circuits.report(&target, breaker, Some(now + period), &mut effects.circuits)
+                });
             }
-            5 => _ = tables.circuits.withdraw(&target, &mut Changes::new(true)),
+            5 => {
+                _ = tables.step(now, |fleet, effects| fleet.circuits.withdraw(&target, &mut effects.circuits))
+            }
             6 => {
                 let key = key_of(&target, &name_of((world.rng.u64(..), 0)));
                 let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
                 let urgent = Options { ttl: None, urgent: true };
                 let written = world.broadcast_with(&id, &StateType::DRAIN, &key, drain, urgent);
-                tables.drains.put_order(&written, now, &mut Changes::new(true));
+                tables.step(now, |fleet, effects| fleet.drains.put_order(&written, now, &mut effects.drains));
             }
             7 => {
-                for key in tables.drains.keys(&target) {
+                for key in tables.fleet.drains.keys(&target) {
                     if world.remove(&id, &StateType::DRAIN, &key).is_some() {
-                        tables.drains.take_back(&key, &mut Changes::new(true));
+                        tables.step(now, |fleet, effects| fleet.drains.take_back(&key, &mut effects.drains));
                     }
                 }
             }
-            8 => _ = tables.drains.advance(&target, 0, true, &mut Changes::new(true)),
+            8 => {
+                _ = tables
+                    .step(now, |fleet, effects| fleet.drains.advance(&target, 0, true, &mut effects.drains))
+            }
             9 => tables.counters.set(&target, world.rng.u64(..9), &mut Changes::new(true)),
             10 => _ = tables.flows.insert(flow_key(key.into()), flow(), now, &mut Changes::new(true)),
             _ => _ = tables.flows.remove(&flow_key(key.into()), now, &mut Changes::new(true)),
@@ -183,19 +191,19 @@ mod slow {
                 let (a, b) = (&tables.live.me, &live[0].live.me);
                 for key in 0..4_u8 {
                     let target = format!("t{key}");
-                    let health = |tables: &Tables| tables.health.status(&target);
+                    let health = |tables: &Tables| tables.fleet.health.status(&target);
                     assert_eq!(
                         health(tables),
                         health(live[0]),
                         "{a} and {b} differ in the health of {target}"
                     );
-                    let circuit = |tables: &Tables| tables.circuits.view(&target);
+                    let circuit = |tables: &Tables| tables.fleet.circuits.view(&target);
                     assert_eq!(
                         circuit(tables),
                         circuit(live[0]),
                         "{a} and {b} differ in the circuit of {target}"
                     );
-                    let drain = |tables: &Tables| tables.drains.view(&target);
+                    let drain = |tables: &Tables| tables.fleet.drains.view(&target);
                     assert_eq!(drain(tables), drain(live[0]), "{a} and {b} differ in the drain of {target}");
                     let counter = |tables: &Tables| tables.counters.view(&target);
                     assert_eq!(

@@ -73,7 +73,6 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
     let (sender, heard) = mpsc::channel();
     let subscriber = || Subscriber {
-        skips_records: false,
         queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
         callback: Box::new({
             let sender = sender.clone();
@@ -190,7 +189,7 @@ fn a_dropped_stream_is_forgotten() {
 fn a_subscriber_without_records_is_not_called_for_them() {
     let subscribers = Arc::new(Subscribers::<ClusterEvent>::new(threads()));
     let (sender, kinds) = mpsc::channel();
-    subscribers.subscribe_without_records(Box::new(move |event| sender.send(event.kind).unwrap()));
+    subscribers.stream_without_records().follow(Box::new(move |event| sender.send(event.kind).unwrap()));
     assert!(!subscribers.has_readers());
     subscribers.publish(event(EventKind::StateChanged));
     subscribers.publish(event(EventKind::RecordQuarantined));

@@ -101,6 +101,11 @@ impl TryFrom<RuleRecord> for LimitRule {
 
 impl ListEntry for LimitRule {
     type Past = ();
+    type Index = Arc<RwLock<RuleIndex>>;
+
+    fn update_index(index: &mut Self::Index, name: &Arc<str>, _: Option<&Self>, new: Option<&Self>) {
+        write(index).set(name, new);
+    }
 
     fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<ReadEntry<Self>, Error> {
         Ok(ReadEntry { entry: Some(record.value.decode_compact()?), repair: None })
@@ -171,14 +176,14 @@ struct IndexedRule {
 
 /// The rules by the text that their keys begin with, so that a lookup costs one search for each length of such a prefix.
 #[derive(Default)]
-struct Index {
+pub(crate) struct RuleIndex {
     prefixes: BTreeMap<Arc<str>, Vec<u8>>,
     by_prefix: SmallMap<usize, BTreeMap<Vec<u8>, ByName>>,
 }
 
 type ByName = BTreeMap<Arc<str>, IndexedRule>;
 
-impl Index {
+impl RuleIndex {
     fn set(&mut self, name: &Arc<str>, rule: Option<&LimitRule>) {
         if let Some(old) = self.prefixes.remove(name)
             && let Some(prefixes) = self.by_prefix.get_mut(&old.len())
@@ -244,7 +249,7 @@ fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
 #[derive(Clone)]
 pub struct LimitRules {
     table: Arc<AttachedTable<SharedList<LimitRule>>>,
-    index: Arc<RwLock<Index>>,
+    index: Arc<RwLock<RuleIndex>>,
 }
 
 impl fmt::Debug for LimitRules {
@@ -259,10 +264,8 @@ impl LimitRules {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        let list = SharedList::new(TYPE, cluster.node_id());
-        let index = Arc::<RwLock<Index>>::default();
-        let follower = Arc::clone(&index);
-        list.views().follow(move |name, rule| write(&follower).set(name, rule));
+        let list = SharedList::<LimitRule>::new(TYPE, cluster.node_id());
+        let index = Arc::clone(&list.index);
         Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list, check_record)?), index })
     }
 

@@ -5,8 +5,8 @@ use serde_json::json;
 
 use super::*;
 
-fn index(rules: &[(&str, &str, &str)]) -> Index {
-    let mut index = Index::default();
+fn index(rules: &[(&str, &str, &str)]) -> RuleIndex {
+    let mut index = RuleIndex::default();
     for (name, keys, kind) in rules {
         let mut rule = LimitRule::new(*keys, Rate::per_second(1));
         rule.shared = kind.contains("shared");
@@ -195,7 +195,7 @@ proptest! {
         edits in prop::collection::vec(("[a-d]", prop::option::of("[aé*]{1,5}")), 0..10),
         key in "[aé]{0,5}",
     ) {
-        let (mut index, mut naive) = (Index::default(), BTreeMap::new());
+        let (mut index, mut naive) = (RuleIndex::default(), BTreeMap::new());
         for (name, keys) in edits {
             let rule = keys.as_ref().map(|keys| LimitRule::new(keys, Rate::per_second(1)));
             index.set(&name.as_str().into(), rule.as_ref());

@@ -1,0 +1,176 @@
+//! Steps the fleet's state machine under its one lock, and performs the effects: on the gate, the pools and the subscribers.
+
+use std::sync::Arc;
+
+use tokio::sync::{Notify, watch};
+
+use super::state::{FleetEffects, FleetState};
+use super::{custom_rule::CustomVerdicts, gate::RequestGate, log, published::PublishedViews};
+use crate::lb::drain::{Drained, ProgramLoad};
+use crate::lb::table::{Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers};
+use crate::lb::{
+    Backend, Change, CircuitView, DrainView, HealthView, circuit_breaker::Circuits, health::HealthLogic,
+};
+use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations};
+use crate::lb::{pool::roster::Rosters, registers::TableWrite};
+use crate::{driver::Driver, util::clock, util::sync::DeferredLogs};
+
+/// The part of a fleet that requests use without its lock.
+#[derive(Default)]
+pub(super) struct RequestPath {
+    pub(super) gate: RequestGate,
+    pub(super) rosters: Rosters,
+    pub(super) program: Arc<ProgramLoad>,
+}
+
+pub(super) struct RunningFleet {
+    pub(super) state: FleetState,
+    pub(super) requests: Arc<RequestPath>,
+    pub(super) views: PublishedViews,
+    /// The changes of the entries that this node follows.
+    pub(super) entries: TableSubscribers<Backend>,
+    /// The revision of the steering's memory.
+    pub(super) revisions: watch::Sender<Option<u64>>,
+    /// Notified after every step.
+    pub(super) stepped: Arc<Notify>,
+    pub(super) custom_rule: Option<CustomVerdicts>,
+    health: TableSubscribers<HealthView>,
+    circuits: TableSubscribers<CircuitView>,
+    drains: TableSubscribers<DrainView>,
+    list: TableSubscribers<Backend>,
+}
+
+impl RunningFleet {
+    pub(super) fn new(driver: &Driver, state: FleetState) -> Self {
+        Self {
+            stepped: Arc::default(),
+            revisions: watch::Sender::new(state.steering.revision()),
+            state,
+            requests: Arc::default(),
+            views: PublishedViews::new(table_subscribers(driver)),
+            entries: table_subscribers(driver),
+            custom_rule: None,
+            health: table_subscribers(driver),
+            circuits: table_subscribers(driver),
+            drains: table_subscribers(driver),
+            list: table_subscribers(driver),
+        }
+    }
+
+    pub(super) fn step<R>(
+        &mut self,
+        now: Moment,
+        lines: &mut DeferredLogs<'static>,
+        input: impl FnOnce(&mut FleetState, &mut FleetEffects) -> R,
+    ) -> R {
+        let mut effects = FleetEffects::default();
+        let result = input(&mut self.state, &mut effects);
+        self.finish_step(effects, now, lines);
+        result
+    }
+
+    fn finish_step(&mut self, mut effects: FleetEffects, now: Moment, lines: &mut DeferredLogs<'static>) {
+        self.state.decide(now, clock::wall_now(), &mut effects);
+        self.steer_requests(&effects, lines);
+        self.state.confirm(&self.requests.program, now, &mut effects);
+
+        for (name, old, new) in effects.changed_rows(&self.state) {
+            log::note(&self.state, name, old, &new);
+            self.views.update(&self.state, name, &new);
+            let [old, new] = [old, &new].map(|row| row.steered.entry.clone());
+            if old != new {
+                self.entries.publish(Change::Changed { key: name.to_string(), old, new });
+            }
+        }
+        effects.health.publish(&self.health, lines);
+        effects.circuits.publish(&self.circuits, lines);
+        effects.drains.publish(&self.drains, lines);
+        effects.list.publish(&self.list, lines);
+        if *self.revisions.borrow() != self.state.steering.revision() {
+            self.revisions.send_replace(self.state.steering.revision());
+        }
+        self.stepped.notify_one();
+    }
+
+    fn steer_requests(&self, effects: &FleetEffects, lines: &mut DeferredLogs<'static>) {
+        let RequestPath { gate, rosters, program } = &*self.requests;
+        let observes = self.state.steering.rules.observe;
+        for (name, old, new) in effects.changed_rows(&self.state) {
+            gate.set(name, if observes { None } else { new.refusal() });
+            let [old, entry] = [old, &new].map(|row| row.steered.entry.as_ref());
+            rosters.update(name, old, entry, |pool| new.in_pool(pool, observes), lines);
+            if old.is_some() && entry.is_none() {
+                program.note_removed(name);
+            }
+        }
+    }
+}
+
+impl HostedState for RunningFleet {
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
+        self.step(now, lines, |state, effects| state.handle(input, now, effects));
+        if let Some(rule) = &self.custom_rule
+            && !self.is_settled()
+        {
+            rule.wake();
+        }
+    }
+
+    fn next_timeout(&self) -> Option<Moment> {
+        self.state.next_timeout()
+    }
+
+    fn is_settled(&self) -> bool {
+        !self.state.health.observations.awaits_views()
+    }
+
+    fn begin_callbacks(&self) {
+        self.health.begin();
+        self.circuits.begin();
+        self.drains.begin();
+        self.list.begin();
+        self.views.subscribers.begin();
+    }
+
+    fn tables_with_writes(&self) -> usize {
+        self.state.tables_with_writes()
+    }
+
+    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+        self.state.take_writes(now)
+    }
+
+    fn retry(&mut self, write: &TableWrite) {
+        self.state.retry(write);
+    }
+}
+
+/// Gives a public table access to its part of the fleet. The state, the effects and the subscribers have the same name for it.
+macro_rules! has_table {
+    ($name:ident, $logic:ty, $view:ty $(, $afterwards:ident)?) => {
+        impl HasTable<$logic> for RunningFleet {
+            fn table(&self) -> &$logic {
+                &self.state.$name
+            }
+
+            fn subscribers(&self) -> &TableSubscribers<$view> {
+                &self.$name
+            }
+
+            fn act(
+                &mut self,
+                now: Moment,
+                lines: &mut DeferredLogs<'static>,
+                act: &mut dyn FnMut(&mut $logic, &mut Changes<$view>),
+            ) {
+                self.step(now, lines, |state, effects| act(&mut state.$name, &mut effects.$name));
+                $(self.$afterwards(lines);)?
+            }
+        }
+    };
+}
+
+has_table!(health, HealthLogic, HealthView, judge_after_unlock);
+has_table!(circuits, Observations<Circuits>, CircuitView);
+has_table!(drains, Drained, DrainView);
+has_table!(list, SharedList<Backend>, Backend);

@@ -1,0 +1,250 @@
+//! The fleet as one state machine, without clock, thread or I/O.
+//!
+//! A step has three parts:
+//!
+//! 1. An input changes a table: `handle` for the feed, or a method of that table for a local report or order.
+//! 2. `decide` passes the changed views to the steering, and updates the backends' rows. The caller then closes the gates.
+//! 3. `confirm` reads the open requests, and reports on the drains. A request that has passed a gate is counted by then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::{sync::Arc, time::SystemTime};
+
+use super::view::BackendStanding;
+use crate::lb::drain::{Drained, ProgramLoad};
+use crate::lb::health::{HealthLogic, is_service};
+use crate::lb::steering::{Fact, StateInPool, Steering};
+use crate::lb::table::{Changes, FeedInput, TableLogic as _};
+use crate::lb::{
+    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, backends,
+    circuit_breaker::Circuits,
+};
+use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations, registers::TableWrite};
+use crate::{NodeId, StateChange, StateType};
+
+pub(crate) struct FleetState {
+    pub(super) me: NodeId,
+    pub(crate) health: HealthLogic,
+    pub(crate) circuits: Observations<Circuits>,
+    pub(crate) drains: Drained,
+    pub(crate) list: SharedList<Backend>,
+    pub(crate) steering: Steering,
+    /// The result of the last step. A backend of which nothing is known has no row.
+    rows: BTreeMap<Arc<str>, Arc<BackendStanding>>,
+    fails_open: bool,
+    /// The pools in which a balancer does not use each backend, as the steering knows them.
+    pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
+    /// After a hand-over: the backends that the new process knows as drained, in place of this one's last state.
+    relayed: Option<BTreeSet<Arc<str>>>,
+}
+
+/// All backends between two steps. It shares its parts with the state, so taking it is quick.
+pub(super) struct FleetSnapshot {
+    pub(super) rows: BTreeMap<Arc<str>, Arc<BackendStanding>>,
+    pub(super) reports: Vec<Arc<BalancerView>>,
+}
+
+/// The changes of one step.
+#[derive(Default)]
+pub(crate) struct FleetEffects {
+    pub(crate) health: Changes<HealthView>,
+    pub(crate) circuits: Changes<CircuitView>,
+    pub(crate) drains: Changes<DrainView>,
+    pub(crate) list: Changes<Backend>,
+    /// The backends that have changed, each with its row before the step.
+    pub(super) backends: BTreeMap<Arc<str>, Arc<BackendStanding>>,
+}
+
+impl FleetEffects {
+    /// The changed backends with their old and new rows. Those that take requests come first, so that a pool is never emptier
+    /// during a step than before and after it.
+    pub(super) fn changed_rows(
+        &self,
+        state: &FleetState,
+    ) -> Vec<(&Arc<str>, &BackendStanding, Arc<BackendStanding>)> {
+        let all = self.backends.iter().map(|(name, old)| (name, &**old, state.row(name)));
+        let (mut open, closed): (Vec<_>, Vec<_>) = all.partition(|(_, old, new)| {
+            let is_removed = old.steered.entry.is_some() && new.steered.entry.is_none();
+            new.refusal().is_none() && !is_removed
+        });
+        open.extend(closed);
+        open
+    }
+}
+
+impl FleetState {
+    pub(crate) fn new(
+        me: NodeId,
+        health: HealthLogic,
+        circuits: CircuitRule,
+        drains: Drained,
+        steering: Steering,
+    ) -> Self {
+        Self {
+            health,
+            circuits: Observations::new(Circuits(circuits), me.clone()),
+            drains,
+            list: SharedList::new(backends::TYPE, me.clone()),
+            steering,
+            rows: BTreeMap::new(),
+            fails_open: false,
+            unused: BTreeMap::new(),
+            relayed: None,
+            me,
+        }
+    }
+
+    pub(crate) fn handle(&mut self, input: &FeedInput<'_>, now: Moment, effects: &mut FleetEffects) {
+        let is_for = |of: &StateType| input.state_type().is_none_or(|meant| meant == of);
+        if is_for(&StateType::HEALTH) {
+            self.health.handle(input, now, &mut effects.health);
+        }
+        if is_for(&StateType::CIRCUIT_BREAKER) {
+            self.circuits.handle(input, now, &mut effects.circuits);
+        }
+        if is_for(&StateType::DRAIN) || is_for(&StateType::DRAIN_PROGRESS) {
+            self.drains.handle(input, now, &mut effects.drains);
+        }
+        if is_for(&self.list.state_type) {
+            self.list.handle(input, now, &mut effects.list);
+        }
+        match input {
+            FeedInput::Timeout => self.steering.handle_timeout(now),
+            FeedInput::Synced => self.steering.on_synced(now),
+            // An agent leaves its balancers as they are until it is synced: they may know better than its file.
+            FeedInput::Restored if self.steering.rules.is_program => self.steering.on_synced(now),
+            FeedInput::Record(change, _) if is_for(&Steering::WAIVERS) => {
+                if let Some(record) = change.record() {
+                    self.steering.waive(&record.key, matches!(change, StateChange::Put { .. }), now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Obeys the drains that the node's new process relays or, with `None`, this process's own state again.
+    #[cfg(unix)]
+    pub(super) fn relay(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
+        if drained != self.relayed {
+            self.steering.changed.extend(self.rows.keys().chain(drained.iter().flatten()).cloned());
+            self.relayed = drained;
+        }
+    }
+
+    pub(crate) fn decide(&mut self, now: Moment, wall: SystemTime, effects: &mut FleetEffects) {
+        for (name, view) in effects.health.new_views().filter(|(name, _)| !is_service(name)) {
+            self.steering.learn(&name, Fact::of_health(view.map(Arc::as_ref), &self.me), now);
+        }
+        for (name, view) in effects.circuits.new_views() {
+            self.steering.learn(&name, Fact::of_circuit(view.map(Arc::as_ref), &self.me), now);
+        }
+        for (name, view) in effects.drains.new_views() {
+            self.steering.learn(&name, Fact::of_drain(view.map(Arc::as_ref)), now);
+        }
+        for (name, entry) in effects.list.new_views() {
+            self.steering.learn(&name, Fact::Listed(entry.cloned(), wall), now);
+            if entry.is_none() {
+                self.health.note_unlisted(&name, now);
+            }
+        }
+        let mut changed = std::mem::take(&mut self.steering.changed);
+        if self.fails_open != self.health.judge().fails_open() {
+            self.fails_open = !self.fails_open;
+            changed.extend(self.rows.keys().cloned());
+        }
+        for name in changed {
+            let row = self.current_row(&name, wall);
+            self.health.check_here(&name, row.steered.is_checked_here);
+            self.drains.set_hold(&name, row.steered.drain_hold.as_deref());
+            self.set_row(name, row, &mut effects.backends);
+        }
+    }
+
+    pub(crate) fn confirm(&mut self, program: &ProgramLoad, now: Moment, effects: &mut FleetEffects) {
+        self.drains.report_loads(program, now, &mut effects.drains);
+        for (name, _) in effects.drains.new_views() {
+            let row = BackendStanding { drain: self.drains.views().get(&name), ..(*self.row(&name)).clone() };
+            self.set_row(name, row, &mut effects.backends);
+        }
+    }
+
+    pub(crate) fn row(&self, name: &str) -> Arc<BackendStanding> {
+        self.rows.get(name).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn snapshot(&self) -> FleetSnapshot {
+        FleetSnapshot {
+            rows: self.rows.clone(),
+            reports: self.drains.locals.balancers.values().cloned().collect(),
+        }
+    }
+
+    fn current_row(&self, name: &str, wall: SystemTime) -> BackendStanding {
+        let steered = self.steering.decision(name);
+        let mut row = BackendStanding {
+            is_drained: self.relayed.as_ref().map_or(steered.is_drained, |relayed| relayed.contains(name)),
+            fails_open: false,
+            steered,
+            is_listed: self.list.views().get(name).is_some(),
+            health: self.health.views().get(name),
+            circuits: self.circuits.views().get(name),
+            drain: self.drains.views().get(name),
+            since: None,
+        };
+        row.fails_open = self.fails_open && row != BackendStanding::default();
+        if row.grounds().contains(&true) && !self.steering.rules.observe {
+            let unchanged = self.rows.get(name).filter(|old| old.grounds() == row.grounds());
+            row.since = unchanged.map_or(Some(wall), |old| old.since);
+        }
+        row
+    }
+
+    fn set_row(
+        &mut self,
+        name: Arc<str>,
+        row: BackendStanding,
+        before: &mut BTreeMap<Arc<str>, Arc<BackendStanding>>,
+    ) {
+        let old = self.row(&name);
+        if row == *old {
+            return;
+        }
+        if row == BackendStanding::default() {
+            self.rows.remove(&name);
+        } else {
+            self.rows.insert(Arc::clone(&name), Arc::new(row));
+        }
+        before.entry(name).or_insert(old);
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Moment> {
+        let tables = [self.health.next_timeout(), self.circuits.next_timeout(), self.drains.next_timeout()];
+        tables.into_iter().flatten().chain(self.steering.next_timeout()).min()
+    }
+
+    pub(crate) fn tables_with_writes(&self) -> usize {
+        let all = [
+            self.drains.has_writes(),
+            self.circuits.has_writes(),
+            self.list.has_writes(),
+            self.health.has_writes(),
+        ];
+        all.into_iter().map(usize::from).sum()
+    }
+
+    pub(crate) fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+        let mut writes = self.drains.take_writes(now);
+        writes.extend(self.circuits.take_writes(now));
+        writes.extend(self.list.take_writes(now));
+        writes.extend(self.health.take_writes(now));
+        writes
+    }
+
+    pub(crate) fn retry(&mut self, write: &TableWrite) {
+        match &write.state_type {
+            of if *of == StateType::HEALTH => self.health.retry(write),
+            of if *of == StateType::CIRCUIT_BREAKER => self.circuits.retry(write),
+            of if *of == StateType::DRAIN_PROGRESS => self.drains.retry(write),
+            _ => self.list.retry(write),
+        }
+    }
+}

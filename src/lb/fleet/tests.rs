@@ -1,0 +1,278 @@
+//! Properties of the fleet's state machine: three nodes get orders, reports, deaths and syncs in any order.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::SeqCst;
+
+use proptest::prelude::*;
+
+use super::{gate::Exclusion, state::FleetEffects, *};
+use crate::lb::drain::{Count, Drained};
+use crate::lb::live_nodes::{Live, LiveNode, Liveness, Sight};
+use crate::lb::table::FeedInput;
+use crate::lb::{Backend, Drain, DrainState, Health, HealthStatus, MinReady};
+use crate::types::drain_key::{key_of, name_of};
+use crate::{Config, NodeId, StateChange, StateType, SyncableState, Value, util::sync::DeferredLogs};
+
+const NODES: usize = 3;
+/// The source of all orders. It has no tables.
+const OPERATOR: usize = NODES;
+const BACKENDS: [&str; 4] = ["a", "b", "c", "d"];
+const TYPES: [StateType; 3] = [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN];
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    OrderOrCancel,
+    Check(HealthStatus),
+    OpenRequest,
+    CloseRequest,
+    /// Passes the node the next record of one source.
+    Deliver(usize),
+    Die,
+    /// Tells the node who is alive, and that it is synced.
+    Sync,
+    Wait,
+}
+
+/// Actions, each with a node and a backend.
+fn histories() -> impl Strategy<Value = Vec<(Action, usize, usize)>> {
+    let action = prop_oneof![
+        10 => Just(Action::OrderOrCancel),
+        5 => Just(Action::Check(HealthStatus::Healthy)),
+        5 => Just(Action::Check(HealthStatus::Unhealthy)),
+        15 => Just(Action::OpenRequest),
+        15 => Just(Action::CloseRequest),
+        120 => (0..=OPERATOR).prop_map(Action::Deliver),
+        1 => Just(Action::Die),
+        10 => Just(Action::Sync),
+        5 => Just(Action::Wait),
+    ];
+    proptest::collection::vec((action, 0..NODES, 0..BACKENDS.len()), 0..300)
+}
+
+fn id(number: usize) -> NodeId {
+    NodeId::new(format!("n{number}")).unwrap()
+}
+
+struct Node {
+    fleet: RunningFleet,
+    /// The records that are on their way, by source.
+    inboxes: [VecDeque<StateChange>; NODES + 1],
+    requests: [Vec<Arc<Count>>; BACKENDS.len()],
+    is_dead: bool,
+}
+
+impl Node {
+    fn new(number: usize, floor: MinReady) -> Self {
+        let floors =
+            FloorRules { orders: floor, pools: [("web".into(), floor)].into(), ..FloorRules::default() };
+        let steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
+        let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
+        let mut drains = Drained::new(id(number), ABSENCE);
+        drains.locals.is_fleet = true;
+        let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
+        let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
+        fleet.requests.program.begin_counting();
+        Self { fleet, inboxes: Default::default(), requests: Default::default(), is_dead: false }
+    }
+
+    fn view(&self, name: &str) -> BackendView {
+        self.fleet.state.row(name).view(name, self.fleet.state.health.judge())
+    }
+
+    /// The backends whose drains the node has decided to obey.
+    fn obeyed(&self) -> Vec<&'static str> {
+        let has_synced = self.fleet.state.steering.has_synced();
+        let is_out = |name: &&str| has_synced && self.fleet.requests.gate.get(name) == Some(Exclusion::Drain);
+        BACKENDS.into_iter().filter(is_out).collect()
+    }
+}
+
+struct ModelFleet {
+    nodes: Vec<Node>,
+    /// The id of each backend's order.
+    orders: [Option<String>; BACKENDS.len()],
+    version: u64,
+    now: Moment,
+}
+
+impl ModelFleet {
+    fn new(floor: MinReady) -> Self {
+        let nodes = (0..NODES).map(|number| Node::new(number, floor)).collect();
+        let mut fleet = Self { nodes, orders: Default::default(), version: 0, now: Moment::ZERO };
+        for node in 0..NODES {
+            for of in &TYPES {
+                fleet.feed(node, &FeedInput::BeginReading { of, is_new: true });
+            }
+            fleet.tell_members(node, Sight::Joining);
+        }
+        let entry = Backend { pool: Some("web".into()), ..Backend::at("10.0.0.1:80") };
+        for name in BACKENDS {
+            fleet.write(OPERATOR, StateType::shared(backends::TYPE), name, Value::encode(&entry).ok());
+        }
+        fleet
+    }
+
+    fn write(&mut self, source: usize, of: StateType, key: &str, value: Option<Value>) {
+        self.version += 1;
+        let record =
+            SyncableState::new(of, key, value.clone().unwrap_or(Value::NIL), self.version, id(source));
+        let change = match value {
+            Some(_) => StateChange::Put { new: record, old: None },
+            None => StateChange::Removed { old: record },
+        };
+        for node in &mut self.nodes {
+            node.inboxes[source].push_back(change.clone());
+        }
+    }
+
+    fn step(&mut self, node: usize, input: impl FnOnce(&mut FleetState, &mut FleetEffects)) {
+        let fleet = &mut self.nodes[node].fleet;
+        fleet.step(self.now, &mut DeferredLogs::default(), input);
+        for write in fleet.state.take_writes(self.now) {
+            self.write(node, write.state_type, &write.key, write.value);
+        }
+        // The feed passes no echo that the node has undone, which is as if each came at once.
+        self.act(Action::Deliver(node), node, 0);
+    }
+
+    fn feed(&mut self, node: usize, input: &FeedInput<'_>) {
+        let now = self.now;
+        self.step(node, |state, effects| state.handle(input, now, effects));
+    }
+
+    fn tell_members(&mut self, node: usize, sight: Sight) {
+        let mut live = Live { sight, ..Live::alone(id(node)) };
+        for (number, other) in self.nodes.iter().enumerate() {
+            let standing = if other.is_dead { Liveness::Dead } else { Liveness::Alive };
+            if sight == Sight::Whole {
+                live.nodes.insert(id(number), LiveNode { standing, ..LiveNode::alive(None) });
+            }
+        }
+        let live = Arc::new(live);
+        for of in &TYPES {
+            self.feed(node, &FeedInput::Members(of, &live));
+        }
+    }
+
+    fn act(&mut self, action: Action, node: usize, backend: usize) {
+        let name = BACKENDS[backend];
+        let Node { fleet, inboxes, requests, is_dead } = &mut self.nodes[node];
+        match action {
+            _ if *is_dead => {}
+            Action::OrderOrCancel => self.order_or_cancel(backend),
+            Action::Check(status) => self.step(node, |state, effects| {
+                state.health.report(name, Health::new(status, ""), 1, &mut effects.health);
+            }),
+            Action::OpenRequest if fleet.requests.gate.get(name).is_some() => {}
+            Action::OpenRequest => requests[backend].push(fleet.requests.program.open(name).0),
+            Action::CloseRequest => {
+                let Some(count) = requests[backend].pop() else { return };
+                count.open.fetch_sub(1, SeqCst);
+                self.step(node, |state, _| state.drains.note_locals(Some(name)));
+            }
+            Action::Deliver(source) => {
+                let Some(change) = inboxes[source].pop_front() else { return };
+                self.feed(node, &FeedInput::Record(&change, 0));
+            }
+            Action::Die => *is_dead = true,
+            Action::Sync => {
+                self.tell_members(node, Sight::Whole);
+                self.feed(node, &FeedInput::Synced);
+            }
+            Action::Wait => {
+                self.now += Duration::from_secs(20);
+                self.feed(node, &FeedInput::Timeout);
+            }
+        }
+    }
+
+    fn order_or_cancel(&mut self, backend: usize) {
+        let standing = self.orders[backend].take();
+        let order = standing.clone().unwrap_or_else(|| name_of((self.version, 0)));
+        let mut value = None;
+        if standing.is_none() {
+            value = Value::encode(&Drain::default()).ok();
+            self.orders[backend] = Some(order.clone());
+        }
+        self.write(OPERATOR, StateType::DRAIN, &key_of(BACKENDS[backend], &order), value);
+    }
+
+    fn live(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| !node.is_dead)
+    }
+
+    /// Ends all requests, and gives all nodes all inputs.
+    fn settle(&mut self) {
+        for node in 0..NODES {
+            self.act(Action::Sync, node, 0);
+        }
+        while self
+            .live()
+            .any(|it| it.inboxes.iter().flatten().count() + it.requests.iter().flatten().count() > 0)
+        {
+            for node in 0..NODES {
+                for number in 0..BACKENDS.len() {
+                    self.act(Action::CloseRequest, node, number);
+                    self.act(Action::Deliver(number), node, 0);
+                }
+            }
+        }
+    }
+}
+
+fn cases() -> ProptestConfig {
+    ProptestConfig::with_cases(if crate::dev::cases::all() { 2_000 } else { 64 })
+}
+
+#[test]
+fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
+    proptest!(cases(), |(history in histories(), percent in prop_oneof![Just(0), Just(50)])| {
+        let mut fleet = ModelFleet::new(MinReady::percent(percent));
+        for (action, node, backend) in history {
+            fleet.act(action, node, backend);
+            for (backend, name) in BACKENDS.into_iter().enumerate() {
+                let Some(drain) = fleet.nodes[node].view(name).drain else { continue };
+                let stands = fleet.orders[backend].as_ref() == Some(&drain.orders[0].id);
+                if stands && drain.state == DrainState::Drained {
+                    prop_assert!(fleet.live().all(|it| it.requests[backend].is_empty()));
+                    prop_assert!(fleet.live().all(|it| it.fleet.requests.gate.get(name).is_some()));
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn no_drain_of_a_sound_backend_takes_a_pool_below_its_floor() {
+    proptest!(cases(), |(history in histories())| {
+        let mut fleet = ModelFleet::new(MinReady::percent(50));
+        for (action, node, backend) in history {
+            let before = fleet.nodes[node].obeyed();
+            fleet.act(action, node, backend);
+            let node = &fleet.nodes[node];
+            let is_sound = |name| node.view(name).health.opinions.iter().all(|it| it.health.status == HealthStatus::Healthy);
+            let after = node.obeyed();
+            if after.iter().any(|name| !before.contains(name) && is_sound(name)) {
+                prop_assert!(after.len() <= BACKENDS.len() / 2, "{before:?} became {after:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn nodes_with_the_same_inputs_agree_whatever_their_order() {
+    proptest!(cases(), |(history in histories())| {
+        let mut fleet = ModelFleet::new(MinReady::NONE);
+        for (action, node, backend) in history {
+            fleet.act(action, node, backend);
+        }
+        fleet.settle();
+        for (name, order) in BACKENDS.into_iter().zip(&fleet.orders) {
+            let views: Vec<_> = fleet.live().map(|node| node.view(name)).collect();
+            for view in &views {
+                prop_assert_eq!(view, &views[0]);
+                prop_assert_eq!(view.state == BackendState::Drained, order.is_some());
+            }
+        }
+    });
+}

@@ -1,0 +1,165 @@
+//! The lock and the clock around the state of one table, or of a fleet.
+//!
+//! Lock order: an attachment's `feeding`, `attached`, and then either `state` or the core's lock.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, RwLock};
+
+use super::{Changes, FeedInput, TableLogic, TableSubscribers, writes::Flush};
+use crate::lb::{live_nodes::Moment, registers::TableWrite};
+use crate::util::sync::{DeferredLogs, read, write};
+use crate::{StateType, driver::Driver, map::link::FeedLink, util::debug_log::LogPause};
+
+/// A state machine with its subscribers. It publishes its changes under the host's lock, which keeps them in order.
+pub(in crate::lb) trait HostedState: Send + Sync + 'static {
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>);
+    fn next_timeout(&self) -> Option<Moment>;
+    /// Whether the views reflect all inputs. If not, the state wakes the feed once they do.
+    fn is_settled(&self) -> bool {
+        true
+    }
+    /// Starts the threads of callbacks that subscribed before the node's first start.
+    fn begin_callbacks(&self);
+
+    fn tables_with_writes(&self) -> usize;
+    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite>;
+    fn retry(&mut self, write: &TableWrite);
+}
+
+/// Access to one table of a state.
+pub(in crate::lb) trait HasTable<H: TableLogic>: HostedState {
+    fn table(&self) -> &H;
+    fn subscribers(&self) -> &TableSubscribers<H::View>;
+    /// Calls `act` once, as one step of the state.
+    fn act(
+        &mut self,
+        now: Moment,
+        lines: &mut DeferredLogs<'static>,
+        act: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
+    );
+}
+
+pub(in crate::lb) struct TableHost<S: ?Sized> {
+    pub(in crate::lb) link: FeedLink,
+    /// The types that may be written. Locked while writing, so that writes reach the store in the order of the reports.
+    pub(super) attached: Mutex<Vec<StateType>>,
+    /// The number of the node's last run whose initial sync the state has fully applied.
+    pub(super) synced_run: AtomicU64,
+    /// `TooManyTypes` was already logged.
+    pub(super) has_warned: AtomicBool,
+    pub(super) state: RwLock<S>,
+}
+
+impl<S: HostedState> TableHost<S> {
+    pub(in crate::lb) fn new(driver: &Arc<Driver>, state: S) -> Self {
+        Self {
+            link: FeedLink::new(driver),
+            attached: Mutex::default(),
+            synced_run: AtomicU64::new(0),
+            has_warned: AtomicBool::new(false),
+            state: RwLock::new(state),
+        }
+    }
+}
+
+impl<S: HostedState + ?Sized> TableHost<S> {
+    pub(in crate::lb) fn look<R>(&self, look: impl FnOnce(&S) -> R) -> R {
+        look(&read(&self.state))
+    }
+
+    /// Changes the state, performs the resulting writes, and then writes the log.
+    pub(in crate::lb) fn act<R>(
+        &self,
+        act: impl FnOnce(&mut S, Moment, &mut DeferredLogs<'static>) -> R,
+    ) -> R {
+        let _pause = LogPause::begin();
+        let mut lines = DeferredLogs::default();
+        let mut state = write(&self.state);
+        let before = state.next_timeout();
+        let writing = state.tables_with_writes();
+        let result = act(&mut state, self.link.now(), &mut lines);
+        let is_due_sooner =
+            state.next_timeout().is_some_and(|next| before.is_none_or(|before| next < before));
+        // If a table's writes were already pending, their flush takes these along.
+        let must_flush = state.tables_with_writes() > writing;
+        drop(state);
+        let flush = if must_flush { self.flush() } else { Flush::Whole };
+        if flush != Flush::Whole || is_due_sooner {
+            self.link.wake();
+        }
+        result
+    }
+
+    /// Passes an input, and leaves its writes and timers to the feed.
+    pub(in crate::lb) fn handle(&self, input: &FeedInput<'_>) {
+        let _pause = LogPause::begin();
+        let mut lines = DeferredLogs::default();
+        write(&self.state).handle(input, self.link.now(), &mut lines);
+    }
+
+    /// Runs due timers while the feed has no thread yet.
+    #[inline]
+    pub(in crate::lb) fn catch_up(&self) {
+        if !self.link.has_begun() && self.look(S::next_timeout).is_some_and(|next| next <= self.link.now()) {
+            self.handle(&FeedInput::Timeout);
+        }
+    }
+
+    /// Whether the state has applied the node's initial sync.
+    pub(in crate::lb) fn is_current(&self) -> bool {
+        self.link.driver().and_then(|driver| driver.run_id()) == Some(self.synced_run.load(SeqCst))
+    }
+}
+
+/// A table outside of a fleet.
+pub(super) struct LoneTable<H: TableLogic> {
+    pub(super) logic: H,
+    pub(super) subscribers: TableSubscribers<H::View>,
+}
+
+impl<H: TableLogic> HasTable<H> for LoneTable<H> {
+    fn table(&self) -> &H {
+        &self.logic
+    }
+
+    fn subscribers(&self) -> &TableSubscribers<H::View> {
+        &self.subscribers
+    }
+
+    fn act(
+        &mut self,
+        _: Moment,
+        lines: &mut DeferredLogs<'static>,
+        act: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
+    ) {
+        let mut changes = Changes::new(self.subscribers.has_readers());
+        act(&mut self.logic, &mut changes);
+        changes.publish(&self.subscribers, lines);
+    }
+}
+
+impl<H: TableLogic> HostedState for LoneTable<H> {
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
+        self.act(now, lines, &mut |logic, changes| logic.handle(input, now, changes));
+    }
+
+    fn next_timeout(&self) -> Option<Moment> {
+        self.logic.next_timeout()
+    }
+
+    fn begin_callbacks(&self) {
+        self.subscribers.begin();
+    }
+
+    fn tables_with_writes(&self) -> usize {
+        self.logic.has_writes().into()
+    }
+
+    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+        self.logic.take_writes(now)
+    }
+
+    fn retry(&mut self, write: &TableWrite) {
+        self.logic.retry(write);
+    }
+}
