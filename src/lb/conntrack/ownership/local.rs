@@ -1,0 +1,184 @@
+//! The program's operations on its own flows.
+
+use std::sync::Arc;
+
+use super::entry::{NodeClaim, OwnClaim, Sharing};
+use super::{Flows, REFRESHES};
+use crate::NodeId;
+use crate::lb::conntrack::{Claim, Flow, FlowKey, FlowView, work::FlowTask, work::on_grid};
+use crate::lb::{live_nodes::Liveness, live_nodes::Moment, table::Changes};
+
+impl Flows {
+    /// Claims a flow for this node; `false` if it was already the owner.
+    pub(crate) fn insert(
+        &mut self,
+        key: FlowKey,
+        mut flow: Flow,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) -> bool {
+        let entry = self.entries.get(&key);
+        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, &key)) {
+            self.update_own(&key, now, changes, |stored| stored.replace(flow));
+            return false;
+        }
+        let before = entry.and_then(|entry| entry.highest(&key));
+        let generation = before.map_or(0, |(_, claim)| claim.generation.saturating_add(1));
+        if let Some((_, claim)) = before
+            && !claim.closed
+        {
+            flow.keep_extra(&claim.flow);
+        }
+        self.claim(key, Claim { generation, closed: false, flow }, now, changes);
+        true
+    }
+
+    /// Updates a flow after packets, taking it over if its owner is silent; `false` if this node does not carry it.
+    pub(crate) fn update(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+        change: impl FnOnce(&mut Flow),
+    ) -> bool {
+        let highest = self.entries.get(key).and_then(|entry| entry.highest(key));
+        if let Some((owner, claim)) = highest
+            && !claim.closed
+            && !self.is_alive(owner)
+        {
+            let claim = claim.succeeding();
+            self.promote(*key, claim, now, changes);
+        }
+        self.update_own(key, now, changes, change)
+    }
+
+    pub(super) fn is_alive(&self, node: &NodeId) -> bool {
+        self.live.get(node).is_some_and(|peer| peer.standing == Liveness::Alive)
+    }
+
+    fn update_own(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+        change: impl FnOnce(&mut Flow),
+    ) -> bool {
+        let refresh = self.rules.ttl / REFRESHES;
+        let live = Arc::clone(&self.live);
+        let Some(entry) = self.entries.get_mut(key) else { return false };
+        if !entry.is_carried_by(&live.me, key) {
+            return false;
+        }
+        let old = if changes.wanted() { entry.view(key, &live) } else { None };
+        let Some(claim) = entry.claim_of_mut(&live.me) else { return false };
+        change(&mut claim.flow);
+        let packets = claim.flow.packets;
+        let new = if changes.wanted() { entry.view(key, &live) } else { None };
+        if old != new {
+            changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
+        }
+        if let Some(own) = &mut entry.own {
+            own.seen = now;
+            if let Sharing::Resumed(at) = own.sharing {
+                own.sharing = Sharing::Written(at);
+            }
+            let is_due = match own.shared() {
+                Some(shared) => now >= shared + refresh,
+                None => packets >= self.rules.min_packets,
+            };
+            if is_due {
+                self.queue_write(*key, now);
+            }
+        }
+        true
+    }
+
+    /// Ends a flow; `false` if this node does not carry it.
+    pub(crate) fn remove(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) -> bool {
+        let me = self.live.me.clone();
+        let Some(entry) = self.entries.get(key) else { return false };
+        if !entry.is_carried_by(&me, key) {
+            return false;
+        }
+        if entry.claims.len() == 1 && entry.claim_of(&me).is_some_and(|claim| claim.generation == 0) {
+            self.withdraw(key, now, changes);
+            return true;
+        }
+        // Earlier owners' claims may still exist, and must not win again.
+        self.change(key, changes, |entry| {
+            if let Some(claim) = entry.claim_of_mut(&me) {
+                claim.closed = true;
+            }
+            if let Some(own) = &mut entry.own {
+                own.seen = now;
+            }
+        });
+        self.queue_write(*key, now);
+        true
+    }
+
+    pub(super) fn claim(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
+        let me = self.live.me.clone();
+        // A takeover is shared at once; a new flow waits until it is old or busy enough.
+        let is_urgent = claim.generation > 0 || claim.flow.packets >= self.rules.min_packets;
+        let min_age = self.rules.min_age.min(self.rules.ttl);
+        // A pending removal means that the store still has a record.
+        let withdrawn = self.withdrawn.remove(&key);
+        let mut is_new = false;
+        let reading = self.reading;
+        self.change(&key, changes, |entry| {
+            entry.forget(&me);
+            entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
+            is_new = entry.own.is_none();
+            let is_stored = withdrawn || entry.own.is_some_and(|own| own.is_stored());
+            entry.own = Some(OwnClaim { since: now, seen: now, sharing: Sharing::Local { is_stored } });
+            entry.orphaned = None;
+        });
+        self.counts.own += usize::from(is_new);
+        if is_urgent {
+            self.queue_write(key, now);
+        }
+        self.schedule(key, now + min_age);
+    }
+
+    pub(super) fn withdraw(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        let is_stored = self.lapse(key, changes);
+        if is_stored {
+            self.work.push(FlowTask::Batch, now, *key);
+        }
+    }
+
+    /// Forgets this node's claim. Returns whether the store has a record of it, which expires unless it is removed.
+    pub(super) fn lapse(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) -> bool {
+        let me = self.live.me.clone();
+        let Some(own) = self.own_of(key) else { return false };
+        self.change(key, changes, |entry| {
+            entry.forget(&me);
+            entry.own = None;
+        });
+        self.counts.own -= 1;
+        let is_stored = own.is_stored() && self.linked;
+        if is_stored {
+            self.withdrawn.insert(*key);
+        }
+        is_stored
+    }
+
+    pub(super) fn queue_write(&mut self, key: FlowKey, now: Moment) {
+        let Some(own) = self.own_of_mut(&key) else { return };
+        let is_new = own.queue();
+        if is_new {
+            self.work.push(FlowTask::Batch, now, key);
+        }
+    }
+
+    pub(super) fn schedule(&mut self, key: FlowKey, at: Moment) {
+        let at = on_grid(at);
+        if let Some(entry) = self.entries.get_mut(&key)
+            && entry.due.is_none_or(|due| at < due)
+        {
+            entry.due = Some(at);
+            self.work.push(FlowTask::Review, at, key);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Decides which node owns each flow. The highest claim wins, by generation, then rendezvous rank, then node id, so
+//! concurrent claims converge.
+
+mod entry;
+mod local;
+mod scan;
+mod takeover;
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+
+use self::entry::{FlowEntry, OwnClaim, Sharing};
+use self::scan::Scan;
+use super::work::{FlowTask, PAGE, WorkQueue};
+use super::{ConntrackRules, ConntrackStats, FlowKey, FlowView, Handover, shards::Shards};
+use crate::lb::live_nodes::{Live, LiveNode, Moment};
+use crate::lb::registers::{TableWrite, Unreadable};
+use crate::lb::table::{Changes, TableLogic};
+use crate::{NodeId, Options, StateChange, StateType, util::small_map::SmallMap};
+
+/// A claim is written again, if packets were seen, after this part of its time to live.
+const REFRESHES: u32 = 3;
+
+pub(crate) type HandoverSink = Box<dyn FnMut(Vec<(FlowKey, Handover)>) + Send + Sync>;
+
+pub(crate) struct Flows {
+    rules: ConntrackRules,
+    live: Arc<Live>,
+    entries: Shards<FlowEntry>,
+    scan: Scan,
+    /// How many flows each other node claims.
+    claimed: SmallMap<NodeId, usize>,
+    work: WorkQueue,
+    /// Claims withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
+    withdrawn: HashSet<FlowKey>,
+    /// Whether a store has been attached, which confirms this node's writes.
+    linked: bool,
+    /// The number of the current full read.
+    reading: u32,
+    /// When each live node was last heard to have taken an orphaned flow over.
+    successors: SmallMap<NodeId, Moment>,
+    handovers: Vec<(FlowKey, Handover)>,
+    sink: HandoverSink,
+    /// The running counts; `stats` adds those that follow from other state.
+    pub(crate) counts: ConntrackStats,
+    unreadable: Unreadable,
+}
+
+impl Flows {
+    pub(crate) fn new(rules: ConntrackRules, me: NodeId, sink: HandoverSink) -> Self {
+        Self {
+            rules,
+            live: Arc::new(Live::alone(me)),
+            entries: Shards::new(0),
+            scan: Scan::default(),
+            claimed: SmallMap::new(),
+            work: WorkQueue::default(),
+            withdrawn: HashSet::new(),
+            linked: false,
+            reading: 0,
+            successors: SmallMap::new(),
+            handovers: Vec::new(),
+            sink,
+            counts: ConntrackStats::default(),
+            unreadable: Unreadable::default(),
+        }
+    }
+
+    /// Makes the distribution over shards unpredictable.
+    pub(super) fn salted(self, salt: u64) -> Self {
+        Self { entries: Shards::new(salt), ..self }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn stats(&self) -> ConntrackStats {
+        let shadows = self.len().saturating_sub(self.counts.own);
+        ConntrackStats { shadows, unreadable: self.unreadable.count, ..self.counts }
+    }
+
+    pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
+        self.entries.get(key)?.view(key, &self.live)
+    }
+
+    /// The flows of one of the `SHARDS`.
+    pub(super) fn views(&self, place: usize) -> Vec<(FlowKey, FlowView)> {
+        let view = |(key, entry): (&FlowKey, &FlowEntry)| Some((*key, entry.view(key, &self.live)?));
+        self.entries.shard(place).filter_map(view).collect()
+    }
+
+    fn own_of(&self, key: &FlowKey) -> Option<OwnClaim> {
+        self.entries.get(key)?.own
+    }
+
+    fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut OwnClaim> {
+        self.entries.get_mut(key)?.own.as_mut()
+    }
+}
+
+impl TableLogic for Flows {
+    type View = FlowView;
+
+    fn types(&self) -> Vec<StateType> {
+        vec![StateType::CONNTRACK]
+    }
+
+    fn on_change(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<FlowView>) {
+        let Some(record) = change.record() else { return };
+        if matches!(change, StateChange::Put { .. }) {
+            self.apply_put(record, now, changes);
+            return;
+        }
+        let Some(key) = FlowKey::from_key(&record.key) else { return };
+        let node = &record.source_node;
+        if *node == self.live.me {
+            self.end_own_record(&key, now, changes);
+        } else if matches!(change, StateChange::Expired { .. }) && !self.is_alive(node) {
+            self.keep_expired(&key, node, now);
+            self.resolve(&key, now, changes);
+        } else {
+            self.drop_claim(&key, node, now, changes);
+        }
+    }
+
+    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<FlowView>) {
+        let old = std::mem::replace(&mut self.live, live);
+        self.successors.retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_here));
+        // Only nodes with claims matter.
+        let stands =
+            |live: &Live, node: &NodeId| live.get(node).map(|peer| (peer.is_here(), peer.may_live()));
+        let has_changed = |node: &&NodeId| stands(&old, node) != stands(&self.live, node);
+        let nodes: Vec<_> = self.claimed.keys().filter(has_changed).cloned().collect();
+        if !nodes.is_empty() {
+            self.begin_scan(now);
+            self.scan.changed.extend(nodes);
+            self.process_page(now, changes); // a small table is done at once
+        }
+    }
+
+    fn begin_reading(&mut self, is_new: bool, now: Moment) {
+        self.linked = true;
+        // Removals that are not written yet must still hide the older records.
+        let unwritten: BTreeSet<_> = self.work.unwritten().copied().collect();
+        self.withdrawn.retain(|key| unwritten.contains(key));
+        self.reading = self.reading.wrapping_add(1);
+        self.scan.sweeps = false; // until this read ends
+        if is_new {
+            for entry in self.entries.values_mut() {
+                if let Some(own) = &mut entry.own
+                    && !own.is_resumed()
+                {
+                    own.lose_record();
+                }
+            }
+            self.begin_scan(now);
+            self.scan.rewrites = true;
+        }
+    }
+
+    fn end_reading(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
+        self.begin_scan(now);
+        self.scan.sweeps = true;
+        self.process_page(now, changes);
+    }
+
+    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
+        self.process_page(now, changes);
+        self.review_due(now, changes);
+        self.work.release(now);
+        self.publish_handovers();
+    }
+
+    fn next_timeout(&self) -> Option<Moment> {
+        let scan = (self.scan.left > 0).then_some(self.scan.since);
+        [self.work.next(FlowTask::Review), self.work.next(FlowTask::Batch), scan].into_iter().flatten().min()
+    }
+
+    fn has_writes(&self) -> bool {
+        self.work.next(FlowTask::TableWrite).is_some()
+    }
+
+    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+        let me = self.live.me.clone();
+        let ttl = self.rules.ttl;
+        let mut writes = Vec::new();
+        for _ in 0..PAGE {
+            let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else { break };
+            let entry = self.entries.get_mut(&key);
+            let known = entry.and_then(|entry| {
+                let claim = entry.claim_of(&me).cloned()?;
+                Some((claim, entry.own.as_mut()?))
+            });
+            let value = match known {
+                Some((claim, OwnClaim { sharing: sharing @ Sharing::Queued { .. }, .. })) => {
+                    *sharing = Sharing::Written(now);
+                    claim.to_value().ok()
+                }
+                Some(_) => continue, // the key was queued twice
+                None => None,
+            };
+            self.counts.written += 1;
+            let options = Options { ttl: Some(ttl), urgent: false };
+            writes.push(TableWrite {
+                state_type: StateType::CONNTRACK,
+                key: key.to_key(),
+                value,
+                options,
+                version: None,
+            });
+        }
+        writes
+    }
+
+    fn retry(&mut self, write: &TableWrite) {
+        let Some(key) = FlowKey::from_key(&write.key) else { return };
+        if let Some(own) = self.own_of_mut(&key) {
+            own.queue();
+        }
+        self.work.push(FlowTask::TableWrite, Moment::ZERO, key);
+    }
+
+    fn unreadable(&self) -> u64 {
+        self.unreadable.count
+    }
+}

@@ -1,0 +1,279 @@
+//! Applies the claims from the store, and takes over the flows of nodes that are gone.
+
+use std::{collections::hash_map::Entry as Slot, sync::Arc, time::Duration};
+
+use super::entry::{FlowEntry, NodeClaim, OwnClaim, Sharing};
+use super::{Flows, REFRESHES};
+use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
+use crate::lb::live_nodes::{LiveNode, Moment, rank};
+use crate::{Error, NodeId, SyncableState, lb::table::Changes};
+
+/// Delay before the first successor takes over an orphan, so that a node back from a partition sees earlier takeovers.
+const FIRST: Duration = Duration::from_millis(250);
+/// How long each successor waits for the one before it, which may have no table or be dead itself. The wait restarts
+/// while that node's claims keep arriving: a million take seconds.
+const GRACE: Duration = Duration::from_secs(2);
+/// A silent node's expired claim is kept for this many times to live: confirming its death may take that long.
+const EXPIRED_KEPT: u32 = 2;
+/// Handovers published in one batch.
+const HANDOVERS_MAX: usize = 1_024;
+
+impl Flows {
+    /// Changes a flow's claims and records the change of view. Removes an entry without claims.
+    pub(super) fn change(
+        &mut self,
+        key: &FlowKey,
+        changes: &mut Changes<FlowView>,
+        change: impl FnOnce(&mut FlowEntry),
+    ) {
+        let live = &self.live;
+        let look = |entry: &FlowEntry| if changes.wanted() { entry.view(key, live) } else { None };
+        let (old, mut slot) = match self.entries.entry(*key) {
+            Slot::Occupied(slot) => (look(slot.get()), slot),
+            Slot::Vacant(slot) => (None, slot.insert_entry(FlowEntry::default())),
+        };
+        change(slot.get_mut());
+        let new = look(slot.get());
+        if slot.get().claims.is_empty() {
+            slot.remove();
+        }
+        if old != new {
+            changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
+        }
+    }
+
+    pub(super) fn apply_put(&mut self, record: &SyncableState, now: Moment, changes: &mut Changes<FlowView>) {
+        let node = &record.source_node;
+        let Some(key) = FlowKey::from_key(&record.key) else {
+            let error = Error::Decode { source: "its key is not a flow key".into() };
+            self.unreadable.note(record, error, &mut changes.lines);
+            return;
+        };
+        match Claim::from_value(&record.value) {
+            Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
+            Ok(claim) => {
+                let is_stored = self.put_claim(key, node, claim, changes);
+                if is_stored {
+                    self.resolve(&key, now, changes);
+                }
+            }
+            Err(error) => {
+                self.unreadable.note(record, error, &mut changes.lines);
+                if *node != self.live.me {
+                    self.drop_claim(&key, node, now, changes); // the value replaces its earlier claim
+                }
+            }
+        }
+    }
+
+    /// Follows the removal or the expiry of this node's own record of a flow.
+    pub(super) fn end_own_record(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        self.withdrawn.remove(key);
+        let Some(own) = self.own_of_mut(key) else { return };
+        let was_resumed = own.is_resumed();
+        own.lose_record();
+        // Any other claim stays: its record expired while the flow was idle, and the next packets write it again.
+        if was_resumed {
+            self.lapse(key, changes);
+            self.resolve(key, now, changes);
+        }
+    }
+
+    /// Resumes a claim that this node made before it restarted or attached the table.
+    fn resume(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
+        let own = self.own_of(&key);
+        // Several old claims may come back; the store delivers the latest last.
+        if own.is_some_and(|own| !own.is_resumed()) || self.withdrawn.contains(&key) {
+            return;
+        }
+        let me = self.live.me.clone();
+        self.counts.own += usize::from(own.is_none());
+        let reading = self.reading;
+        self.change(&key, changes, |entry| {
+            entry.forget(&me);
+            entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
+            entry.own = Some(OwnClaim { since: now, seen: now, sharing: Sharing::Resumed(now) });
+        });
+        self.schedule(key, now + self.rules.ttl / REFRESHES);
+        self.resolve(&key, now, changes);
+        // A restarted process does not forward the flow yet, so it is notified as after a takeover.
+        if own.is_none()
+            && let Some(entry) = self.entries.get(&key)
+            && entry.is_carried_by(&self.live.me, &key)
+            && let Some(claim) = entry.claim_of(&self.live.me)
+        {
+            let flow = claim.flow.clone();
+            self.note_handover(key, Handover::Taken { flow });
+        }
+    }
+
+    /// Stores another node's claim; `false` if that node is over its limit.
+    fn put_claim(
+        &mut self,
+        key: FlowKey,
+        node: &NodeId,
+        claim: Claim,
+        changes: &mut Changes<FlowView>,
+    ) -> bool {
+        let is_known = self.entries.get(&key).is_some_and(|entry| entry.claim_of(node).is_some());
+        if !is_known {
+            let count = self.claimed.get(node).copied().unwrap_or(0);
+            if count >= self.rules.max_per_source {
+                self.counts.over_cap += 1;
+                return false;
+            }
+            self.claimed.insert(node.clone(), count + 1);
+        }
+        let known = NodeClaim { node: node.clone(), claim, reading: self.reading, expired: None };
+        self.change(&key, changes, |entry| match entry.claims.iter_mut().find(|known| known.node == *node) {
+            Some(stored) => *stored = known,
+            None => entry.claims.push(known),
+        });
+        true
+    }
+
+    pub(super) fn drop_claim(
+        &mut self,
+        key: &FlowKey,
+        node: &NodeId,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        if self.entries.get(key).is_none_or(|entry| entry.claim_of(node).is_none()) {
+            return;
+        }
+        if let Some(count) = self.claimed.get_mut(node) {
+            *count -= 1;
+            if *count == 0 {
+                self.claimed.remove(node);
+            }
+        }
+        self.change(key, changes, |entry| entry.forget(node));
+        self.resolve(key, now, changes);
+    }
+
+    /// Yields to a higher claim, or takes over an orphan if it is this node's turn.
+    pub(super) fn resolve(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some((owner, claim)) = entry.highest(key) else { return };
+        // An expired claim is only kept for a takeover. After that it would revive the flow when its successor ends.
+        if let Some(superseded) =
+            entry.claims.iter().find(|known| known.expired.is_some() && known.node != *owner)
+        {
+            let node = superseded.node.clone();
+            self.drop_claim(key, &node, now, changes);
+            return;
+        }
+        if *owner == self.live.me {
+            entry.orphaned = None;
+            return;
+        }
+        if claim.closed || self.live.get(owner).is_some_and(LiveNode::may_live) {
+            let yields = entry.own.is_some();
+            let was_orphaned = entry.orphaned.is_some();
+            if !yields && !was_orphaned {
+                return;
+            }
+            let to = owner.clone();
+            entry.orphaned = None;
+            if was_orphaned {
+                self.successors.insert(to.clone(), now);
+            }
+            if yields {
+                self.counts.yielded += 1;
+                self.withdraw(key, now, changes);
+                self.note_handover(*key, Handover::Yielded { to });
+            }
+            return;
+        }
+        let claim = claim.succeeding();
+        let since = *entry.orphaned.get_or_insert(now);
+        let at = self.takeover_time(key, since);
+        if at > now {
+            self.schedule(*key, at);
+        } else {
+            self.promote(*key, claim, now, changes);
+        }
+    }
+
+    /// The time at which it is this node's turn to take over a flow that has been an orphan `since` then.
+    fn takeover_time(&self, key: &FlowKey, since: Moment) -> Moment {
+        let me = &self.live.me;
+        let bytes = key.to_bytes();
+        let turn = u32::try_from(self.live.turn_of(me, &bytes)).unwrap_or(u32::MAX);
+        let before =
+            self.successors.iter().filter(|(successor, _)| rank(successor, &bytes) > rank(me, &bytes));
+        let last = before.map(|(_, heard)| *heard).max().unwrap_or_default();
+        last.max(since + FIRST) + GRACE.saturating_mul(turn)
+    }
+
+    /// Takes a flow over from a node that cannot be heard.
+    pub(super) fn promote(
+        &mut self,
+        key: FlowKey,
+        claim: Claim,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        self.counts.promoted += 1;
+        self.note_handover(key, Handover::Taken { flow: claim.flow.clone() });
+        self.claim(key, claim, now, changes);
+    }
+
+    /// Keeps a claim that expired while its node could not be heard: another node may still take the flow over.
+    pub(super) fn keep_expired(&mut self, key: &FlowKey, node: &NodeId, now: Moment) {
+        let Some(entry) = self.entries.get_mut(key) else { return };
+        if let Some(known) = entry.claims.iter_mut().find(|known| known.node == *node) {
+            known.expired = Some(now);
+            self.schedule(*key, now + self.rules.ttl * EXPIRED_KEPT);
+        }
+    }
+
+    /// Drops expired claims once their node is back without them, or after some time.
+    pub(super) fn drop_expired(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        let Some(entry) = self.entries.get(key) else { return };
+        let over = entry.claims.iter().filter(|known| self.is_over(known, now));
+        let over: Vec<_> = over.map(|known| known.node.clone()).collect();
+        for node in &over {
+            self.drop_claim(key, node, now, changes);
+        }
+    }
+
+    fn is_over(&self, known: &NodeClaim, now: Moment) -> bool {
+        let Some(expired) = known.expired else { return false };
+        self.is_alive(&known.node) || now >= expired + self.rules.ttl * EXPIRED_KEPT
+    }
+
+    fn note_handover(&mut self, key: FlowKey, handover: Handover) {
+        self.handovers.push((key, handover));
+        if self.handovers.len() >= HANDOVERS_MAX {
+            self.publish_handovers();
+        }
+    }
+
+    pub(super) fn publish_handovers(&mut self) {
+        if !self.handovers.is_empty() {
+            (self.sink)(std::mem::take(&mut self.handovers));
+        }
+    }
+
+    /// Runs a flow's timers.
+    pub(super) fn run_timers(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        self.drop_expired(key, now, changes);
+        self.resolve(key, now, changes);
+        let ConntrackRules { ttl, min_age, .. } = self.rules;
+        let Some(own) = self.own_of(key) else { return };
+        let end = own.seen + ttl;
+        if now >= end {
+            self.lapse(key, changes);
+            return;
+        }
+        let refresh = ttl / REFRESHES;
+        let share_at = own.shared().map_or(own.since + min_age, |shared| shared + refresh);
+        if now >= share_at && own.shared().is_none_or(|shared| own.seen > shared) {
+            self.queue_write(*key, now);
+        }
+        let next = if share_at > now { share_at } else { now + refresh };
+        self.schedule(*key, next.min(end));
+    }
+}
