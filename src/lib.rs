@@ -229,6 +229,7 @@ pub mod for_command {
     #[cfg(feature = "agent")]
     pub use crate::{
         driver::discovery::srv::records as dns,
+        lb::checks::{BackendCheck, CheckPlan, Probing, no_result, run_checks},
         lb::{drain::log_standing_drains, fleet::Names, table::changes::follow},
     };
 

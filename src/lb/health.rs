@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::{duty::HealthLogic, judge::Judge};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, record_check, registers::decode, validate};
-use crate::driver::{Driver, Publishable, Subscribers};
+use crate::driver::{Driver, Listening, Publishable, Subscribers};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// Whether a target is up.
@@ -346,7 +346,7 @@ fn check_times(rise: u32, fall: u32) -> Result<(), Error> {
 
 /// Targets that this node is to check from now on.
 #[derive(Clone)]
-struct Turns(Arc<[Arc<str>]>);
+pub(super) struct Turns(pub(super) Arc<[Arc<str>]>);
 
 impl Publishable for Turns {
     fn lagged(_: u64) -> Self {
@@ -614,6 +614,10 @@ impl HealthTable {
     #[must_use]
     pub fn unreadable(&self) -> u64 {
         self.0.table.look(TableLogic::unreadable)
+    }
+
+    pub(super) fn turns(&self) -> Listening<Turns> {
+        self.0.turns.stream(|_| true)
     }
 
     pub(super) fn judge(&self) -> &Arc<Judge> {

@@ -70,6 +70,8 @@
 //! until the partition ends.
 
 pub(crate) mod backends;
+#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+pub(crate) mod checks;
 pub(crate) mod circuit_breaker;
 pub(crate) mod conntrack;
 pub(crate) mod counters;

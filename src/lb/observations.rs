@@ -101,14 +101,14 @@ impl<R: ViewRule> Observations<R> {
         changes: &mut Changes<R::View>,
     ) {
         if let Some(key) = self.registers.report(key, &value, ends) {
-            self.look(&key, changes);
+            self.update_view(&key, changes);
         }
     }
 
     /// Withdraws this node's report; `false` if there was none.
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<R::View>) -> bool {
         let Some(key) = self.registers.withdraw(key) else { return false };
-        self.look(&key, changes);
+        self.update_view(&key, changes);
         true
     }
 
@@ -120,7 +120,7 @@ impl<R: ViewRule> Observations<R> {
     }
 
     /// Recomputes a key's view.
-    fn look(&mut self, key: &Arc<str>, changes: &mut Changes<R::View>) {
+    fn update_view(&mut self, key: &Arc<str>, changes: &mut Changes<R::View>) {
         let reports = self.registers.get(key);
         if let Some(deferred) = &mut self.deferred
             && (reports.is_some() || self.is_computing)
@@ -193,7 +193,7 @@ impl<R: ViewRule> Observations<R> {
     fn process_page(&mut self, changes: &mut Changes<R::View>) {
         for _ in 0..PAGE {
             let Some(key) = self.outdated.pop_first() else { return };
-            self.look(&key, changes);
+            self.update_view(&key, changes);
         }
     }
 }
@@ -217,7 +217,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         {
             self.registers.withdraw(&key);
         }
-        self.look(&key, changes);
+        self.update_view(&key, changes);
     }
 
     fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<R::View>) {
@@ -242,19 +242,19 @@ impl<R: ViewRule> TableLogic for Observations<R> {
 
     fn end_reading(&mut self, _: Moment, changes: &mut Changes<R::View>) {
         for key in self.registers.end_reading() {
-            self.look(&key, changes);
+            self.update_view(&key, changes);
         }
     }
 
     fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<R::View>) {
         self.process_page(changes);
         for key in self.registers.end_own(now) {
-            self.look(&key, changes);
+            self.update_view(&key, changes);
         }
         while let Some((_, key, node)) = self.ends.first().filter(|(at, ..)| *at <= now).cloned() {
             self.ends.pop_first();
             self.registers.remove(&key, &node);
-            self.look(&key, changes);
+            self.update_view(&key, changes);
         }
     }
 

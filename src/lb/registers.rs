@@ -291,8 +291,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Sets this node's report until `ends`. Returns `None` and changes nothing if it cannot be encoded.
-    pub(super) fn report(&mut self, key: &str, said: &V, ends: Option<Moment>) -> Option<Arc<str>> {
-        let written = Value::encode(said).and_then(|value| Ok((decode(&value)?, value)));
+    pub(super) fn report(&mut self, key: &str, report: &V, ends: Option<Moment>) -> Option<Arc<str>> {
+        let written = Value::encode(report).and_then(|value| Ok((decode(&value)?, value)));
         let (read, value) = match written {
             Ok(written) => written,
             Err(error) => {

@@ -86,7 +86,7 @@ impl<H: TableLogic> AttachedTable<H> {
         let mut result = None;
         self.host.act(|state, now, lines| {
             state.act(now, lines, &mut |logic, changes| {
-                result = act.take().map(|act| act(logic, now, changes))
+                result = act.take().map(|act| act(logic, now, changes));
             });
         });
         result.expect("a state calls its argument once")

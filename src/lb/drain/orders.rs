@@ -209,7 +209,7 @@ impl Drained {
         };
         let target = shared_key(&self.orders, target);
         self.report(&target, &progress);
-        self.look(&target, changes);
+        self.update_view(&target, changes);
         true
     }
 
@@ -217,7 +217,7 @@ impl Drained {
     pub(crate) fn note_locals(&mut self, target: Option<&str>) {
         match target {
             Some(target) => {
-                self.uncounted.extend(self.orders.get_key_value(target).map(|(key, _)| Arc::clone(key)))
+                self.uncounted.extend(self.orders.get_key_value(target).map(|(key, _)| Arc::clone(key)));
             }
             None => self.are_all_uncounted = true,
         }
@@ -257,7 +257,7 @@ impl Drained {
         }
         while let Some(target) = self.uncounted.pop_first() {
             if self.report_load(&target, program, is_due, now) {
-                self.look(&target, changes);
+                self.update_view(&target, changes);
             } else {
                 // A balancer's reason can change while the node's report stays the same.
                 self.log.note(&self.live.me, &target, &self.views, &self.locals);
@@ -279,7 +279,7 @@ impl Drained {
             let own = self.reported(&target);
             if own.order.is_some() && self.with_earlier(&target, &own) != self.written(&target) {
                 self.report(&target, &own);
-                self.look(&target, changes);
+                self.update_view(&target, changes);
             }
         }
     }
@@ -346,7 +346,7 @@ impl Drained {
             self.serves.insert(Arc::clone(&target));
         }
         self.report(&target, &Progress { apart, ..own });
-        self.look(&target, changes);
+        self.update_view(&target, changes);
     }
 
     /// Notes that the program has a drained target, since it has reported on it.
@@ -358,7 +358,7 @@ impl Drained {
             let own = self.reported(target);
             let target: Arc<str> = target.into();
             self.report(&target, &Progress { apart: false, ..own });
-            self.look(&target, changes);
+            self.update_view(&target, changes);
         }
     }
 
@@ -430,7 +430,7 @@ impl Drained {
             self.asked.set(&target, Some(&Arc::default()));
             self.set_use(&target, self.first_use(&target, now));
         }
-        self.look(&target, changes);
+        self.update_view(&target, changes);
         self.uncounted.insert(target);
     }
 
@@ -449,7 +449,7 @@ impl Drained {
         if orders.remove(name).is_some() {
             let target: Arc<str> = target.into();
             self.follow(&target);
-            self.look(&target, changes);
+            self.update_view(&target, changes);
         }
     }
 
@@ -489,7 +489,7 @@ impl Drained {
             if used == Use::HasNot {
                 let order = self.newest(&target);
                 self.report(&target, &Progress { order, apart: true, ..Progress::default() });
-                self.look(&target, changes);
+                self.update_view(&target, changes);
             }
         }
     }
@@ -516,12 +516,12 @@ impl Drained {
         }
         for target in touched {
             self.follow(&target);
-            self.look(&target, changes);
+            self.update_view(&target, changes);
         }
     }
 
     /// Recomputes a target's view.
-    fn look(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
+    fn update_view(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
         changes.show(&self.views, target, new);
         self.log.note(&self.live.me, target, &self.views, &self.locals);
@@ -535,10 +535,10 @@ impl Drained {
         }
     }
 
-    fn look_at_all(&mut self, changes: &mut Changes<DrainView>) {
+    fn update_all_views(&mut self, changes: &mut Changes<DrainView>) {
         let targets: Vec<_> = self.orders.keys().cloned().collect();
         for target in &targets {
-            self.look(target, changes);
+            self.update_view(target, changes);
         }
     }
 
@@ -636,8 +636,8 @@ impl TableLogic for Drained {
         let Some(record) = change.record() else { return };
         if record.state_type == StateType::DRAIN_PROGRESS {
             match self.progress.on_change(change, epoch, &mut changes.lines) {
-                Some(key) if *key == *OF_NODE => self.look_at_all(changes),
-                Some(target) => self.look(&target, changes),
+                Some(key) if *key == *OF_NODE => self.update_all_views(changes),
+                Some(target) => self.update_view(&target, changes),
                 None => {}
             }
         } else if matches!(change, StateChange::Put { .. }) {
@@ -650,7 +650,7 @@ impl TableLogic for Drained {
 
     fn set_live(&mut self, live: Arc<Live>, _: Moment, changes: &mut Changes<DrainView>) {
         self.live = live;
-        self.look_at_all(changes);
+        self.update_all_views(changes);
     }
 
     fn begin_reading(&mut self, is_new: bool, _: Moment) {

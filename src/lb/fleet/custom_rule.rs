@@ -65,7 +65,7 @@ impl Judging {
         let views = compute(&mut lines);
         host.act(|fleet, now, lines| {
             fleet.step(now, lines, |state, effects| {
-                state.health.observations.show_deferred(views, &mut effects.health)
+                state.health.observations.show_deferred(views, &mut effects.health);
             });
         });
         host.link.wake();

@@ -181,6 +181,12 @@ impl Names {
         }
     }
 
+    pub(in crate::lb) fn forget(&self, backend: &str) {
+        let mut known = lock(&self.known);
+        known.chosen.remove(backend);
+        known.failed.remove(backend);
+    }
+
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
         let Known { lookups, chosen, failed } = &mut *lock(&self.known);

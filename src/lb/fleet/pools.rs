@@ -8,9 +8,9 @@ use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 use super::{Fleet, Inner, Names};
 use crate::lb::pool::roster::{PoolRoster, RosterTerms};
 use crate::lb::pool::slot::{EndReporter, RequestEnd};
-use crate::lb::{Health, drain::Count, steering::Fact};
-use crate::util::sync::lock;
+use crate::lb::{Backend, Change, Health, drain::Count, steering::Fact};
 use crate::util::task::boxed;
+use crate::{driver::Listening, util::sync::lock};
 
 /// The interval at which host names are looked at. A lookup is repeated far less often, but a check may have found that
 /// another address of the name works.
@@ -44,6 +44,11 @@ impl Fleet {
         let roster = self.0.create_roster(pool);
         self.keep_resolving();
         roster
+    }
+
+    /// The future changes of [`Self::entries`].
+    pub(in crate::lb) fn entry_changes(&self) -> Listening<Change<Backend>> {
+        self.0.host.look(|fleet| fleet.entries.stream(|_| true))
     }
 
     /// Sets or withdraws the result of one pool's check of a backend.

@@ -144,8 +144,8 @@ fn is_known(opinion: &Opinion) -> bool {
 }
 
 /// Whether a report is current, and not marked as outdated by its own node.
-pub(super) fn is_present(said: &Register<Health>, peer: &LiveNode) -> bool {
-    said.is_current(peer) && !said.value.is_outdated
+pub(super) fn is_present(report: &Register<Health>, peer: &LiveNode) -> bool {
+    report.is_current(peer) && !report.value.is_outdated
 }
 
 /// Whether a past report may stand in for a checker that is missing.
@@ -165,14 +165,14 @@ impl ViewRule for Judge {
     fn view(
         &self,
         key: &str,
-        said: &NodeReports<Health>,
+        reports: &NodeReports<Health>,
         live: &Live,
         lines: &mut DeferredLogs<'_>,
     ) -> Option<HealthView> {
         let mut present = Vec::new();
         let mut back = Vec::new();
         let mut past = Vec::new();
-        for (node, register) in said {
+        for (node, register) in reports {
             let Some(peer) = live.get(node) else { continue };
             let opinion = |is_past| Opinion {
                 node: node.clone(),

@@ -25,7 +25,7 @@ pub use self::service::{
     Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
 };
 use self::{
-    checks::{PoolChecks, Probe},
+    checks::Probe,
     roster::{PickScope, PoolRoster},
 };
 pub use self::{no_backend::NoBackend, slot::Picked, upstream::Upstream};
@@ -215,7 +215,7 @@ impl Pool {
             let checking = check(address);
             Box::pin(async move { checks::ProbeResult::of(checking.await) })
         });
-        PoolChecks::new(self.fleet.clone(), Arc::clone(&self.roster), interval, probe).run()
+        checks::run(self.fleet.clone(), Arc::clone(self.roster.name()), interval, probe)
     }
 }
 

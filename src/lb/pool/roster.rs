@@ -202,15 +202,6 @@ impl PoolRoster {
         }
     }
 
-    pub(super) fn names(&self) -> Vec<Arc<str>> {
-        lock(&self.members).keys().cloned().collect()
-    }
-
-    /// A member's entry.
-    pub(super) fn entry(&self, name: &str) -> Option<Arc<Backend>> {
-        lock(&self.members).get(name).map(|member| Arc::clone(&member.facts.entry))
-    }
-
     pub(in crate::lb) fn with_host_names(&self) -> Vec<Arc<str>> {
         let members = lock(&self.members);
         let hosts = members.iter().filter(|(_, member)| has_host_name(&member.facts.entry));

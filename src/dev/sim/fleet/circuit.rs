@@ -34,7 +34,7 @@ impl SimFleet {
         let breaker = Breaker { state: CircuitState::Open, error_rate: 1.0, period, recovered: false };
         let (tables, until) = (&mut balancer.tables, Some(Duration::from_micros(ends)));
         tables.step(Duration::from_micros(since), |fleet, effects| {
-            fleet.circuits.report(BACKENDS[backend], breaker, until, &mut effects.circuits)
+            fleet.circuits.report(BACKENDS[backend], breaker, until, &mut effects.circuits);
         });
         self.circuit = Some(OpenedCircuit {
             backend,

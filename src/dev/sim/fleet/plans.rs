@@ -6,7 +6,7 @@ use super::{BACKENDS, Condition, SimFleet, acts};
 use crate::{
     Options, StateType, Value,
     dev::sim::World,
-    lb::{drain::Drain},
+    lb::drain::Drain,
     types::drain_key::{key_of, name_of},
 };
 

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     dev::sim::{World, seeds},
-    lb::{MinReady},
+    lb::MinReady,
 };
 
 const fn secs(secs: u64) -> Duration {
@@ -56,7 +56,9 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
         host.is_blind = index > 0;
         balancer.has_own_checks = index > 0 || defect.is_some();
         for name in BACKENDS {
-            balancer.tables.step(std::time::Duration::from_micros(world.now), |fleet, effects| fleet.health.withdraw(name, &mut effects.health)); // it may have taken turns so far
+            balancer.tables.step(std::time::Duration::from_micros(world.now), |fleet, effects| {
+                fleet.health.withdraw(name, &mut effects.health)
+            }); // it may have taken turns so far
         }
         balancer.defect = defect.filter(|_| index == 0);
     }

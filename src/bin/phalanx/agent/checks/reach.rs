@@ -1,0 +1,139 @@
+//! Probes a backend, and blames it only for trouble that is its own.
+//!
+//! The node's own faults are a name that has never resolved, a lack of file descriptors or ports, and a missing route. The
+//! check then reports no result, and another agent takes over.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
+
+use phalanx::{for_command::no_result, lb::Health};
+use tokio::{task::JoinSet, time::Instant};
+
+use super::{
+    probe::{self, CheckFailure},
+    settings::CheckSettings,
+};
+use crate::agent::{clock, sync::lock};
+
+/// The number of other hosts that are tried to tell a silent backend from a lost route.
+const CONTROLS: usize = 4;
+/// Among more backends than this, controls come from a sample of this size, which is kept for a while. Otherwise each check
+/// of a node that is cut off would walk all backends.
+const SAMPLE_LEN: usize = 64;
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The evidence that this host has a route to its backends.
+#[derive(Default)]
+pub(super) struct Reach(Mutex<Reached>);
+
+#[derive(Default)]
+struct Reached {
+    /// When a backend's host last answered, even with a refusal.
+    at: Option<Instant>,
+    /// The address at which each backend is checked, if it is known.
+    addresses: BTreeMap<String, Option<SocketAddr>>,
+    sample: Vec<SocketAddr>,
+    sampled_at: Option<Instant>,
+}
+
+impl Reached {
+    /// Addresses spread over all backends, of two hosts or more if there are so many.
+    fn sample(&mut self) -> &[SocketAddr] {
+        if self.addresses.len() <= SAMPLE_LEN
+            || self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX)
+        {
+            let known: Vec<SocketAddr> = self.addresses.values().flatten().copied().collect();
+            let mut sample = spread(&known, SAMPLE_LEN);
+            let of_new_host = known.iter().find(|other| sample.iter().all(|taken| taken.ip() != other.ip()));
+            sample.extend(of_new_host.copied());
+            self.sample = sample;
+            self.sampled_at = Some(clock::now());
+        }
+        &self.sample
+    }
+
+    /// The backends to try when one is silent. They are on other hosts if there are any, and spread over all of them,
+    /// because neighbours often fail together.
+    fn controls(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
+        let mut others = self.sample().to_vec();
+        others.retain(|other| *other != silent);
+        if others.iter().any(|other| other.ip() != silent.ip()) {
+            others.retain(|other| other.ip() != silent.ip());
+        }
+        spread(&others, CONTROLS)
+    }
+}
+
+/// Up to `most` of the addresses, at even distances.
+fn spread(addresses: &[SocketAddr], most: usize) -> Vec<SocketAddr> {
+    let step = addresses.len().div_ceil(most).max(1);
+    addresses.iter().step_by(step).copied().collect()
+}
+
+impl Reach {
+    /// Takes note of a backend's check, or that it has none any more.
+    pub(super) fn set_backend(&self, name: &str, address: Option<&str>) {
+        let addresses = &mut lock(&self.0).addresses;
+        let before = addresses.remove(name).flatten();
+        if let Some(address) = address {
+            addresses.insert(name.into(), address.parse().ok().or(before));
+        }
+    }
+
+    /// Tries other backends, and returns whether none answers either. The silence may then be this node's own.
+    async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
+        let controls = {
+            let mut reached = lock(&self.0);
+            if reached.at.is_some_and(|at| at.elapsed() < settings.timeout) {
+                return false;
+            }
+            reached.controls(silent)
+        };
+        let mut answers: JoinSet<_> =
+            controls.iter().map(|at| probe::connect(*at, settings.timeout)).collect();
+        while let Some(answer) = answers.join_next().await {
+            if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_)))) {
+                lock(&self.0).at = Some(clock::now());
+                return false;
+            }
+        }
+        !controls.is_empty()
+    }
+
+    pub(super) async fn check(
+        &self,
+        name: &str,
+        host: &str,
+        mut address: SocketAddr,
+        settings: &CheckSettings,
+    ) -> Health {
+        address.set_port(settings.port.unwrap_or(address.port()));
+        let host = format!("{host}:{}", address.port());
+        let found = probe::check(address, &host, settings).await;
+        {
+            let mut reached = lock(&self.0);
+            if let Some(known) = reached.addresses.get_mut(name) {
+                *known = Some(address);
+            }
+            if matches!(found, Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))) {
+                reached.at = Some(clock::now());
+            }
+        }
+        match found {
+            Ok(()) => Health::healthy(),
+            Err(CheckFailure::Silent(_)) if self.probe_for_lost_route(address, settings).await => {
+                no_result("it reaches no backend")
+            }
+            Err(CheckFailure::Backend(reason)) => Health::unhealthy(reason),
+            Err(CheckFailure::Refused(reason) | CheckFailure::Silent(reason)) => {
+                unreachable(Health::unhealthy(reason))
+            }
+            Err(CheckFailure::NoRoute(reason)) => unreachable(no_result(&reason)),
+            Err(CheckFailure::Own(reason)) => no_result(&reason),
+        }
+    }
+}
+
+fn unreachable(mut health: Health) -> Health {
+    health.is_unreachable = true;
+    health
+}
