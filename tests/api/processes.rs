@@ -55,6 +55,7 @@ fn harness_a_process_in_its_role() {
         Ok("fragile") => fragile(),
         Ok("impatient") => impatient(),
         Ok("lives") => lives(),
+        Ok("thrifty") => thrifty(),
         Ok(role) => panic!("{role} is no role"),
         Err(_) => {} // run with all the others
     }
@@ -96,6 +97,29 @@ fn threads() -> Vec<String> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten();
     let names = tasks.filter_map(|task| fs::read_to_string(task.unwrap().path().join("comm")).ok());
     names.filter(|name| name.starts_with("phalanx")).collect()
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn thrifty() {
+    let nodes = fleet(&authority(), 1).await;
+    let tables = phalanx::lb::Fleet::attach(&nodes[0]).unwrap();
+    let pool = tables.pool("web");
+    for number in 0..10 {
+        nodes[0].map::<u8>(format!("map-{number}").as_str()).unwrap().insert("key", &1).unwrap();
+    }
+    pool.wait_ready(SOON).await.unwrap();
+    tables.drains().start("web-1", Drain::new("web", "alice", "")).unwrap();
+    tables.drains().wait_drained("web-1", SOON).await.unwrap();
+    until("the threads have their names", || threads().len() >= 2).await;
+    assert_eq!(threads(), ["phalanx-tasks\n", "phalanx-map\n"]);
+    drop((tables, pool));
+    until("the fleet's thread ends", || threads().len() == 1).await;
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_fleet_a_pool_and_ten_maps_take_two_threads() {
+    succeeds("thrifty");
 }
 
 /// Sets everything up, goes into the background, and only then starts its node: twice, the second time when it is told to.

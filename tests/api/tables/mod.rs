@@ -23,6 +23,7 @@ mod pool_layer;
 mod programs;
 mod restarts;
 mod stale;
+mod threads;
 
 use std::time::Duration;
 
