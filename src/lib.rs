@@ -233,6 +233,12 @@ pub mod for_command {
         lb::{drain::log_standing_drains, fleet::Names, table::changes::follow},
     };
 
+    /// Waits until the node does not run, or needs a new handle.
+    #[cfg(feature = "agent")]
+    pub async fn ended_or_renamed(cluster: &crate::Cluster) {
+        cluster.driver().ended_or_renamed().await;
+    }
+
     /// The metrics that the agent shares with programs.
     #[cfg(feature = "agent")]
     pub mod gauges {

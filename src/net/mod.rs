@@ -44,6 +44,7 @@ mod stats;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod timer;
 mod tls;
 
 use std::{

@@ -2,9 +2,10 @@
 
 #![expect(clippy::disallowed_methods, reason = "this is the one place where time and chance enter")]
 
-use std::time::SystemTime;
+use std::pin::Pin;
+use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 #[cfg(test)]
 thread_local! {
@@ -29,6 +30,17 @@ pub(crate) fn let_wall_follow_tokio() {
 /// The monotonic clock, which follows tokio's paused time in tests.
 pub(crate) fn monotonic() -> Instant {
     Instant::now()
+}
+
+/// Moves a timer. A plain `reset` to a later time leaves it in its place, where it wakes the thread for nothing.
+pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, to: Instant) {
+    // tokio moves only a timer that is brought forward, by at least a tick.
+    if to > timer.deadline()
+        && let Some(beyond) = to.checked_add(Duration::from_millis(2))
+    {
+        timer.as_mut().reset(beyond);
+    }
+    timer.reset(to);
 }
 
 /// An unpredictable number, for seeding random generators.

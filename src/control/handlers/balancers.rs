@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     Cluster, NodeId, NodeInfo, NodeStatus,
@@ -24,7 +24,10 @@ use crate::{
     util::{clock, cold::ColdSort as _, shown::listed, sync::lock},
 };
 
+/// The least time between two records of a node.
 const EVERY: Duration = Duration::from_millis(500);
+/// Without a step of the fleet, the record is looked at this often. It must be renewed, and names a fault of the disk.
+const IDLE: Duration = Duration::from_secs(4);
 /// Short against [`EVERY`], by which the records lag anyway.
 const POOLS_FRESH: Duration = Duration::from_millis(20);
 
@@ -35,6 +38,9 @@ pub(in crate::control) async fn share(service: &Service) {
         loop {
             fleet.share_record(service.cluster());
             sleep(EVERY).await;
+            while timeout(IDLE, fleet.next_step()).await.is_err() {
+                fleet.share_record(service.cluster());
+            }
         }
     };
     tokio::select! {

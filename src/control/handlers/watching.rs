@@ -4,12 +4,12 @@
 
 use std::{
     io::{self, ErrorKind, Write as _},
-    os::unix::net::UnixStream,
+    os::{fd::AsFd as _, unix::net::UnixStream},
 };
 
 use serde_json::json;
 use tokio::{
-    io::{Interest, Ready},
+    io::{Interest, Ready, unix::AsyncFd},
     runtime::Handle,
     task::{JoinSet, spawn_blocking, yield_now},
     time::{sleep, timeout},
@@ -62,11 +62,12 @@ impl ClientWatch {
 
     async fn stream(mut self, socket: WatchSocket, service: Service) -> io::Result<()> {
         let mut stopped = std::pin::pin!(service.stopped());
+        let mut hung_up = std::pin::pin!(socket.hung_up());
         let mut sent_in_turn = 0;
         loop {
             let watched = tokio::select! {
                 watched = self.next_item(service.cluster()) => watched,
-                gone = socket.hung_up() => return gone,
+                gone = &mut hung_up => return gone,
                 () = &mut stopped => break,
             };
             let line = if watched.value_len() > TURN_LEN {
@@ -138,8 +139,8 @@ impl WatchedItem {
     }
 }
 
-/// A socket that the runtime knows only while it is waited for. Otherwise each line that the client reads would make the
-/// socket writable anew, and wake a thread.
+/// A socket whose output the runtime watches only while it is waited for. Otherwise each line that the client reads would
+/// make the socket writable anew, and wake a thread.
 struct WatchSocket(UnixStream);
 
 impl WatchSocket {
@@ -156,12 +157,19 @@ impl WatchSocket {
 
     /// Returns once the client has disconnected. A half-closed client still reads.
     async fn hung_up(&self) -> io::Result<()> {
+        let input = AsyncFd::with_interest(self.0.as_fd(), Interest::READABLE)?;
         loop {
-            sleep(POLL).await;
-            if self.writable().await?.is_write_closed() {
-                return Ok(());
+            let mut event = input.readable().await?;
+            if event.ready().is_read_closed() {
+                break;
             }
+            event.clear_ready();
         }
+        // The runtime reports a closed input for ever, and so no further event.
+        while !self.writable().await?.is_write_closed() {
+            sleep(POLL).await;
+        }
+        Ok(())
     }
 
     async fn writable(&self) -> io::Result<Ready> {

@@ -64,7 +64,10 @@ impl Running {
         if core.armed != next {
             core.armed = next;
             let deadline = next.and_then(|next| self.clock.instant(next));
-            core.alarm.as_mut().reset(deadline.unwrap_or_else(|| clock::monotonic() + ALARM_MAX));
+            clock::move_timer(
+                core.alarm.as_mut(),
+                deadline.unwrap_or_else(|| clock::monotonic() + ALARM_MAX),
+            );
         }
         lines
     }

@@ -117,6 +117,11 @@ impl BalancerRecord {
 }
 
 impl Fleet {
+    /// Waits until the fleet has taken a step since the last call.
+    pub(crate) async fn next_step(&self) {
+        self.0.host.look(|fleet| std::sync::Arc::clone(&fleet.stepped)).notified().await;
+    }
+
     /// Writes this node's record, unless it is up to date. A failed write is repeated with the next call.
     pub(crate) fn share_record(&self, cluster: &Cluster) {
         let of = BuiltIn::Balancers.state_type();

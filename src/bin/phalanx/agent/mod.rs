@@ -32,14 +32,14 @@ use std::{
 use phalanx::{
     Cluster, Config, Issuer, Started,
     control::{self as library, Control, ControlSocket, Reloaded},
-    for_command::{Names, task::boxed},
+    for_command::{Names, ended_or_renamed, task::boxed},
     lb::{Fleet, LimitRules},
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
-    time::{interval, timeout},
+    time::timeout,
 };
 
 pub(crate) use self::doctor::{AgentDiagnosis, examine};
@@ -56,8 +56,6 @@ use crate::client::options::AgentOptions;
 
 /// Time allowed at shutdown for requests in progress.
 const LAST_ANSWERS: Duration = Duration::from_secs(3);
-/// Interval at which the agent checks that its node still runs.
-const POLL: Duration = Duration::from_secs(1);
 
 /// The node and the shutdown signal, as the web server's tasks see them.
 #[derive(Clone)]
@@ -276,7 +274,6 @@ async fn supervise(
     ordered: &mut mpsc::Receiver<Order>,
     reload: impl Fn() -> Result<Reloaded, String>,
 ) -> Result<StopCause, String> {
-    let mut looks = interval(POLL);
     loop {
         tokio::select! {
             signal = signals.next() => match signal {
@@ -291,11 +288,12 @@ async fn supervise(
                 Some(Order::Leave(done)) => return Ok(StopCause::Leave(done)),
                 None => return Ok(StopCause::Signal),
             },
-            _ = looks.tick() => if !cluster.is_running() {
+            () = ended_or_renamed(cluster) => {
+                if cluster.is_running() {
+                    return Ok(StopCause::NewId);
+                }
                 return Err("the node stopped unexpectedly, which is a bug; please report it with the log".into());
-            } else if cluster.needs_new_handle() {
-                return Ok(StopCause::NewId);
-            },
+            }
         }
     }
 }
@@ -405,7 +403,7 @@ mod tests {
         let (_orders, mut ordered) = mpsc::channel(1);
         let mut signals = Signals::new().unwrap();
         let ended = supervise(&cluster, &mut signals, &mut ordered, || Ok(Reloaded::default()));
-        let fault = timeout(POLL * 30, ended).await.unwrap().unwrap_err();
+        let fault = timeout(Duration::from_secs(30), ended).await.unwrap().unwrap_err();
         assert!(fault.contains("stopped unexpectedly"), "{fault}");
     }
 }

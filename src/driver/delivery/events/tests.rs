@@ -189,7 +189,9 @@ fn a_dropped_stream_is_forgotten() {
 fn a_subscriber_without_records_is_not_called_for_them() {
     let subscribers = Arc::new(Subscribers::<ClusterEvent>::new(threads()));
     let (sender, kinds) = mpsc::channel();
-    subscribers.stream_without_records().follow(Box::new(move |event: &ClusterEvent| sender.send(event.kind).unwrap()));
+    subscribers
+        .stream_without_records()
+        .follow(Box::new(move |event: &ClusterEvent| sender.send(event.kind).unwrap()));
     assert!(!subscribers.has_readers());
     subscribers.publish(event(EventKind::StateChanged));
     subscribers.publish(event(EventKind::RecordQuarantined));

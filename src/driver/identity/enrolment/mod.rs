@@ -64,7 +64,7 @@ pub(in crate::driver) struct EnrolmentState {
     /// The reason why the last attempt to get or save a certificate failed.
     fault: Mutex<Option<String>>,
     /// The files have a new certificate that only a new handle can use, since it has another id or zone.
-    needs_restart: AtomicBool,
+    needs_restart: tokio::sync::watch::Sender<bool>,
     /// The issuers are to be asked whether the certificate is revoked.
     is_doubted: AtomicBool,
     news: Arc<Notify>,
@@ -227,7 +227,18 @@ impl Driver {
 
     /// Whether the node has enrolled again under another id or zone, which needs a new handle.
     pub(crate) fn needs_restart(&self) -> bool {
-        self.enrolment.needs_restart.load(SeqCst)
+        *self.enrolment.needs_restart.borrow()
+    }
+
+    /// Waits until the node does not run, or needs a new handle.
+    #[cfg(feature = "agent")]
+    pub(crate) async fn ended_or_renamed(&self) {
+        let Some(run_id) = self.run_id() else { return };
+        let mut needs_restart = self.enrolment.needs_restart.subscribe();
+        tokio::select! {
+            () = self.lifecycle.stopping(run_id) => {}
+            _ = needs_restart.wait_for(|is_so| *is_so) => {}
+        }
     }
 
     /// The members that the node's issuer has named, if the configuration has no seeds.

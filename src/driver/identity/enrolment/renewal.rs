@@ -304,7 +304,7 @@ impl Driver {
         let config = &self.setup().config;
         let is_same_zone = enrolled.zone().is_none() || enrolled.zone() == config.zone.as_deref();
         if enrolled.node_id().as_ref() != Some(&self.node_id) || !is_same_zone {
-            self.enrolment.needs_restart.store(true, SeqCst);
+            self.enrolment.needs_restart.send_replace(true);
             let text = format!("it was of no use, and the node has enrolled again as {enrolled}");
             return Err(fault(format!("certificate of {}", self.node_id), text, "restart the program"));
         }

@@ -1,0 +1,27 @@
+//! The timer of a QUIC connection. Each ack postpones it, which must not leave a wake-up behind.
+
+use std::task::{Context, Poll};
+use std::{pin::Pin, time::Instant};
+
+use tokio::time::{Sleep, sleep_until};
+
+use crate::util::clock;
+
+#[derive(Debug)]
+pub(super) struct ConnectionTimer(Pin<Box<Sleep>>);
+
+impl ConnectionTimer {
+    pub(super) fn new(at: Instant) -> Self {
+        Self(Box::pin(sleep_until(at.into())))
+    }
+}
+
+impl quinn::AsyncTimer for ConnectionTimer {
+    fn reset(mut self: Pin<&mut Self>, at: Instant) {
+        clock::move_timer(self.0.as_mut(), at.into());
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.as_mut().poll(cx)
+    }
+}
