@@ -448,7 +448,7 @@ impl Cluster {
         self.driver().next_version()
     }
 
-    fn checked(
+    pub(crate) fn checked(
         &self,
         state_type: StateType,
         key: String,

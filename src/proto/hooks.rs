@@ -92,5 +92,6 @@ impl Protocol {
     pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64, path: RecordPath) {
         self.sync_state.note_change(self.cx.now.time);
         self.gossip.queue(&mut self.cx, (of.clone(), source.clone(), epoch), path);
+        self.spreader.kept_polls.answer(&mut self.cx, &self.store, source);
     }
 }

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 
 use crate::NodeId;
-use crate::proto::dissemination::confirm::on_ask_held;
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::{Io, Now, Output, Protocol, ProtocolConfig};
 use crate::wire::{
@@ -212,7 +211,7 @@ impl Protocol {
             Part::Took(took) => self.on_took(from, &took),
             Part::News(news) => self.on_news(from, &news),
             Part::Pull(pull) => self.on_pull(from, &pull),
-            Part::AskHeld(ask) => on_ask_held(&mut self.cx, &self.store, from, &ask),
+            Part::AskHeld(ask) => self.spreader.kept_polls.on_poll(&mut self.cx, &self.store, from, ask),
             Part::Held(held) => self.on_poll_answer(from, held, true),
             Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
             Part::AskHeldOf(request) => self.on_ask_held_of(from, request),

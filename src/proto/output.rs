@@ -67,6 +67,8 @@ pub(crate) enum Output {
     Mapped(MapBatch),
     /// Notify tables of a change and its epoch, visible or not, for types that a writer's death hides.
     Stored(StateChange, u64),
+    /// So many records of a peer have arrived, the last of which it wrote at this time.
+    Arrived { source: NodeId, written_ms: u64, records: usize },
     /// Notify the providers that a node is dead.
     NodeFailed(NodeId),
     /// A member was removed from the table: drop all that is kept about it.

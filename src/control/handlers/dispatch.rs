@@ -153,7 +153,7 @@ fn not_by_socket(what: &str) -> String {
 }
 
 /// Looks a type up by name, since the name alone does not say whether it is per-node or shared.
-fn named(cluster: &Cluster, name: &str) -> StateType {
+pub(super) fn named(cluster: &Cluster, name: &str) -> StateType {
     let stored = || cluster.state_types().into_keys().find(|state_type| state_type.as_str() == name);
     cluster.declared_type(name).or_else(stored).unwrap_or_else(|| name.into())
 }

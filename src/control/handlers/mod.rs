@@ -9,6 +9,7 @@ mod floor;
 pub(super) mod limits;
 mod list_edits;
 pub(super) mod list_plan;
+pub(super) mod pipelined;
 pub(super) mod roll;
 pub(super) mod targets;
 mod watching;

@@ -4,12 +4,13 @@
 
 use std::{
     io::{self, ErrorKind, Write as _},
-    os::{fd::AsFd as _, unix::net::UnixStream},
+    os::unix::net::UnixStream,
 };
 
 use serde_json::json;
 use tokio::{
-    io::{Interest, Ready, unix::AsyncFd},
+    io::{Interest, Ready},
+    net::unix::pipe,
     runtime::Handle,
     task::{JoinSet, spawn_blocking, yield_now},
     time::{sleep, timeout},
@@ -20,16 +21,15 @@ use crate::{
     SyncableState,
     control::{
         Service,
-        messages::{
-            events::WatchEnd,
-            json::{of_change, of_event},
-        },
+        messages::{events::WatchEnd, json::of_event, record_lines::LineBuffer},
         server::connection::{ANSWER_WITHIN, ControlClient, POLL, good, item, line, next},
     },
 };
 
-/// The bytes that a watch sends between two yields, and the longest values that it converts itself.
-const TURN_LEN: usize = 8 * 1024;
+/// The bytes that a watch sends at once, and between two yields: about as many changes as the node takes in one turn.
+const TURN_LEN: usize = 256 * 1024;
+/// The longest values that a watch converts itself.
+const VALUE_LEN_MAX: usize = 8 * 1024;
 
 /// The streams that a client watches. A slow client gets `lagged` items.
 pub(in crate::control) struct ClientWatch {
@@ -70,17 +70,13 @@ impl ClientWatch {
                 gone = &mut hung_up => return gone,
                 () = &mut stopped => break,
             };
-            let line = if watched.value_len() > TURN_LEN {
-                spawn_blocking(move || watched.line()).await?
-            } else {
-                watched.line()
-            };
+            let lines = self.lines_from(watched, service.cluster()).await?;
             tokio::select! {
                 biased;
-                sent = socket.write_all(&line) => sent?,
+                sent = socket.write_all(&lines) => sent?,
                 () = &mut stopped => return Ok(()), // a line is half written
             }
-            sent_in_turn += line.len();
+            sent_in_turn += lines.len();
             if sent_in_turn > TURN_LEN {
                 sent_in_turn = 0;
                 yield_now().await;
@@ -88,6 +84,22 @@ impl ClientWatch {
         }
         let last = line(&good(json!(WatchEnd { ended: "the agent is ending" })));
         timeout(ANSWER_WITHIN, socket.write_all(&last)).await?
+    }
+
+    /// The lines of an item, and of those that already wait behind it.
+    async fn lines_from(&mut self, mut watched: WatchedItem, cluster: &Cluster) -> io::Result<Vec<u8>> {
+        let mut lines = LineBuffer::default();
+        loop {
+            if watched.value_len() > VALUE_LEN_MAX {
+                return Ok(spawn_blocking(move || watched.add_to(lines)).await?.bytes);
+            }
+            lines = watched.add_to(lines);
+            watched = tokio::select! {
+                biased;
+                next = self.next_item(cluster), if lines.bytes.len() < TURN_LEN => next,
+                () = std::future::ready(()) => return Ok(lines.bytes),
+            };
+        }
     }
 
     async fn next_item(&mut self, cluster: &Cluster) -> WatchedItem {
@@ -131,11 +143,12 @@ impl WatchedItem {
         }
     }
 
-    fn line(&self) -> Vec<u8> {
+    fn add_to(&self, mut lines: LineBuffer) -> LineBuffer {
         match self {
-            Self::Event(event) => line(&item(&of_event(event))),
-            Self::Change(change) => line(&item(&of_change(change))),
+            Self::Event(event) => lines.push(&item(&of_event(event))),
+            Self::Change(change) => lines.push_change(change),
         }
+        lines
     }
 }
 
@@ -157,15 +170,12 @@ impl WatchSocket {
 
     /// Returns once the client has disconnected. A half-closed client still reads.
     async fn hung_up(&self) -> io::Result<()> {
-        let input = AsyncFd::with_interest(self.0.as_fd(), Interest::READABLE)?;
-        loop {
-            let mut event = input.readable().await?;
-            if event.ready().is_read_closed() {
-                break;
-            }
-            event.clear_ready();
+        // As a pipe, the copy is watched only for input. A client that sends some, or has shut its half down, is polled.
+        if let Ok(input) =
+            self.0.try_clone().and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()))
+        {
+            input.readable().await?;
         }
-        // The runtime reports a closed input for ever, and so no further event.
         while !self.writable().await?.is_write_closed() {
             sleep(POLL).await;
         }

@@ -61,16 +61,6 @@ pub struct OrderSigner {
     pub serial: String,
 }
 
-/// An item of a watch of records.
-#[derive(Serialize)]
-#[serde(tag = "kind", rename_all = "kebab-case")]
-pub(in crate::control) enum RecordChange {
-    Put { record: RecordRow, old: Option<Box<RecordRow>> },
-    Removed { record: RecordRow },
-    Expired { record: RecordRow },
-    Lagged { missed: u64 },
-}
-
 /// An item of a watch of backends.
 #[derive(Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]

@@ -12,10 +12,10 @@ use serde::{
 use serde_json::{Map, Number, Value, json};
 
 use super::{
-    events::{EventDetail, EventRow, EventSubject, RecordChange},
+    events::{EventDetail, EventRow, EventSubject},
     node_answers::RecordRow,
 };
-use crate::{ClusterEvent, EventData, StateChange, SyncableState, util::utc::utc};
+use crate::{ClusterEvent, EventData, SyncableState, util::utc::utc};
 
 /// Serializes a value, with times in UTC (RFC 3339) and durations in milliseconds.
 pub fn plain(value: &impl Serialize) -> Value {
@@ -105,17 +105,6 @@ pub(in crate::control) fn of_event(event: &ClusterEvent) -> EventRow {
         timestamp: moment(event.timestamp),
         text: event.to_string(),
         detail: EventDetail::Cluster { node_id: event.node_id.clone(), data },
-    }
-}
-
-pub(in crate::control) fn of_change(change: &StateChange) -> RecordChange {
-    match change {
-        StateChange::Put { new, old } => {
-            RecordChange::Put { record: of_record(new), old: old.as_ref().map(of_record).map(Box::new) }
-        }
-        StateChange::Removed { old } => RecordChange::Removed { record: of_record(old) },
-        StateChange::Expired { old } => RecordChange::Expired { record: of_record(old) },
-        StateChange::Lagged { missed } => RecordChange::Lagged { missed: *missed },
     }
 }
 

@@ -12,4 +12,5 @@ pub mod json;
 pub(super) mod node_answers;
 #[doc(hidden)]
 pub mod protocol;
+pub(super) mod record_lines;
 pub(super) mod refusal;

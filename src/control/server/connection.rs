@@ -12,11 +12,15 @@ use tokio::{
 };
 
 use crate::control::messages::protocol::{REQUEST_LEN_MAX, Request};
+use crate::control::messages::record_lines::LineBuffer;
 
 /// Time allowed for reading a line of an answer. Watches are exempt.
 pub(in crate::control) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// Interval at which an idle connection is checked for a disconnect.
 pub(in crate::control) const POLL: Duration = Duration::from_secs(1);
+
+/// The bytes of requests that are read at once.
+const READ_LEN: usize = 32 * 1024;
 
 /// Wraps one item of an answer.
 pub(in crate::control) fn item(item: &impl Serialize) -> Value {
@@ -40,12 +44,29 @@ pub(in crate::control) struct ControlClient(BufReader<UnixStream>);
 
 impl ControlClient {
     pub(in crate::control) fn new(stream: UnixStream) -> Self {
-        Self(BufReader::new(stream))
+        Self(BufReader::with_capacity(READ_LEN, stream))
     }
 
     /// Takes the socket out of the runtime. It stays non-blocking.
     pub(in crate::control) fn into_std(self) -> io::Result<std::os::unix::net::UnixStream> {
         self.0.into_inner().into_std()
+    }
+
+    /// Waits until a request has begun to arrive, or the client has gone.
+    pub(in crate::control) async fn arrival(&mut self) -> io::Result<()> {
+        self.0.fill_buf().await.map(drop)
+    }
+
+    /// Lets `answer` take requests that have arrived, and sends its answers together. Returns whether it took any.
+    pub(in crate::control) async fn answer_arrived(
+        &mut self,
+        answer: impl FnOnce(&[u8], &mut LineBuffer) -> usize,
+    ) -> io::Result<bool> {
+        let mut answers = LineBuffer::default();
+        let taken = answer(self.0.buffer(), &mut answers);
+        self.0.consume(taken);
+        timeout(ANSWER_WITHIN, self.0.write_all(&answers.bytes)).await??;
+        Ok(taken > 0)
     }
 
     /// Reads a request, or says why the line is none. An overlong line is discarded, and the connection stays usable.

@@ -19,8 +19,8 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::{
     net::{UnixListener, UnixStream},
     sync::{OwnedSemaphorePermit, Semaphore},
-    task::JoinSet,
-    time::{sleep, timeout},
+    task::{JoinSet, yield_now},
+    time::{sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -39,6 +39,7 @@ use crate::{
     types::error::OneLine,
     util::{files, task::boxed},
 };
+use crate::{control::handlers::pipelined::answer_sets, util::clock};
 
 const CLIENTS_MAX: usize = 64;
 /// Readers are counted apart, so that they cannot lock the owner out.
@@ -313,10 +314,25 @@ async fn refuse(stream: UnixStream, fault: String) {
 /// Answers a client's requests in order, until it disconnects or the service stops.
 async fn serve_client(mut client: ControlClient, access: ClientAccess, service: &Service) -> io::Result<()> {
     let mut state = ClientState::default();
+    let mut stopped = std::pin::pin!(service.stopped());
     loop {
+        let end = clock::monotonic() + REQUEST_WITHIN;
+        tokio::select! {
+            _ = timeout_at(end, client.arrival()) => {} // `read` meets a fault again
+            () = &mut stopped => return Ok(()),
+        }
+        if access == ClientAccess::Full
+            && for_operator(
+                client.answer_arrived(|input, answers| answer_sets(service.cluster(), input, answers)),
+            )
+            .await?
+        {
+            yield_now().await; // a flood must not keep other clients waiting
+            continue;
+        }
         let read = tokio::select! {
-            read = timeout(REQUEST_WITHIN, client.read()) => read,
-            () = service.stopped() => return Ok(()),
+            read = timeout_at(end, client.read()) => read,
+            () = &mut stopped => return Ok(()),
         };
         let Ok(request) = read else {
             let fault = format!("no complete request within {REQUEST_WITHIN:?}; connect again");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::Map;
 
 use crate::{
-    Error, NodeId,
+    NodeId,
     control::{
         Service,
         messages::{json::millis, node_answers::LatencyRow},
@@ -13,18 +13,9 @@ use crate::{
     util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
-/// Timeout of one wait for the initial sync, which is then retried.
-const POLL: Duration = Duration::from_secs(60);
-
 /// Measures until the socket closes.
 pub(in crate::control) async fn measure(service: &Service) {
-    let cluster = service.cluster();
-    // Records from the initial sync are old, and would distort the figures.
-    let synced = async { while let Err(Error::Timeout { .. }) = cluster.wait_synced(POLL).await {} };
-    tokio::select! {
-        () = synced => cluster.driver().arrivals().sample_until(service.stopped()).await,
-        () = service.stopped() => {}
-    }
+    service.cluster().driver().arrivals().sample_until(service.stopped()).await;
 }
 
 /// Each writer's sample count, median and 99th percentile.

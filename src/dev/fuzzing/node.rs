@@ -209,6 +209,7 @@ impl CheckedCore {
             | Output::Change(_)
             | Output::Mapped(_)
             | Output::Stored(..)
+            | Output::Arrived { .. }
             | Output::NodeFailed(_)
             | Output::AskProviders
             | Output::List { .. }

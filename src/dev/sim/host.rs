@@ -332,6 +332,7 @@ impl World {
                 }
             }
             Output::Mapped(_) => unreachable!("no simulated node has a map"),
+            Output::Arrived { .. } => {}
             Output::NodeFailed(node) => record.failed.push(node),
             Output::AskProviders => record.asked_providers += 1,
             Output::Confirmed { ticket, holders } => {

@@ -6,41 +6,37 @@ use std::{
         Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use crate::{
-    NodeId, StateChange,
+    NodeId,
     util::{clock, sync::lock},
 };
 
 /// Samples kept, across all writers.
 const SAMPLES_MAX: usize = 5_000;
 
-/// The samples are taken under the core's lock, since waking a subscriber for each would cost far more.
+/// The records of a batch share one time, so that no record needs to be looked at.
 #[derive(Default)]
 pub(crate) struct ArrivalTimes {
     readers: AtomicUsize,
-    samples: Mutex<VecDeque<(NodeId, Duration)>>,
+    /// Each batch's writer, time and number of records.
+    batches: Mutex<VecDeque<(NodeId, Duration, usize)>>,
 }
 
 impl ArrivalTimes {
-    pub(in crate::driver) fn has_readers(&self) -> bool {
-        self.readers.load(Relaxed) > 0
-    }
-
-    pub(in crate::driver) fn note(&self, change: &StateChange, me: &NodeId) {
-        let StateChange::Put { new, .. } = change else { return };
-        if !self.has_readers() || new.source_node == *me {
+    pub(in crate::driver) fn note(&self, source: NodeId, written_ms: u64, records: usize) {
+        if self.readers.load(Relaxed) == 0 {
             return;
         }
-        // Zero if the writer's clock is ahead.
-        let took = clock::wall_now().duration_since(new.timestamp).unwrap_or_default();
-        let mut samples = lock(&self.samples);
-        if samples.len() == SAMPLES_MAX {
-            samples.pop_front();
+        let now = clock::wall_now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let took = now.saturating_sub(Duration::from_millis(written_ms)); // zero if the writer's clock is ahead
+        let mut batches = lock(&self.batches);
+        if batches.len() == SAMPLES_MAX {
+            batches.pop_front();
         }
-        samples.push_back((new.source_node.clone(), took));
+        batches.push_back((source, took, records));
     }
 
     /// Takes samples until `end`.
@@ -53,7 +49,11 @@ impl ArrivalTimes {
 
     /// The writer and the time of each sample.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn samples(&self) -> VecDeque<(NodeId, Duration)> {
-        lock(&self.samples).clone()
+    pub(crate) fn samples(&self) -> Vec<(NodeId, Duration)> {
+        let batches = lock(&self.batches).clone().into_iter().rev();
+        batches
+            .flat_map(|(source, took, records)| std::iter::repeat_n((source, took), records))
+            .take(SAMPLES_MAX)
+            .collect()
     }
 }

@@ -82,10 +82,9 @@ impl Driver {
         let subscribers = Arc::clone(&self.subscribers);
         let watchers = Arc::clone(&self.watchers);
         let providers = Arc::clone(&self.providers);
-        let arrivals = Arc::clone(&self.arrivals);
         RecordListeners::new(move |of| {
             let records = providers.has(of);
-            let has_readers = arrivals.has_readers() || subscribers.has_readers() || watchers.watch(of);
+            let has_readers = subscribers.has_readers() || watchers.watch(of);
             let changes = has_readers || (records && operator_writes::is_operator());
             Heard { changes, records, map: watchers.maps.follow(of) }
         })
@@ -94,7 +93,6 @@ impl Driver {
     /// Publishes a record change. A million may arrive at once, so records are cloned only for actual readers.
     pub(in crate::driver) fn publish_change(&self, change: &StateChange) {
         self.watchers.publish(change);
-        self.arrivals.note(change, &self.node_id);
         if let Some(record) = change.record()
             && self.subscribers.has_readers()
         {

@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::forwarded_polls::neighbour_to_ask;
-use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Store, Time, Timer};
+use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
-/// Gives the relays time to deliver before the first poll.
-const FIRST_ASK: Duration = Duration::from_millis(4);
+/// The first poll goes with the write. Half of the wait for the second, which repairs losses and serves older members.
+const FIRST_WAIT: Duration = Duration::from_millis(2);
 /// The longest interval between polls, which bounds how late a delivery is noticed.
 const ASK_MAX: Duration = Duration::from_millis(500);
 /// From this poll on, which comes after a second, a silent member may be out of reach.
-const LATE_POLL: u32 = 8;
+const LATE_POLL: u32 = 9;
 /// The most concurrent confirmations; a further one ends at once.
 const CONFIRMS_MAX: usize = 1_024;
 
@@ -103,16 +103,18 @@ impl Protocol {
             lacking: SmallMap::new(),
             asked: 0,
             ends: now.time + limit,
-            wait: FIRST_ASK,
+            wait: FIRST_WAIT,
         };
-        confirm.plan_poll(&mut self.cx);
         self.confirms.0.insert(ticket, confirm);
         self.swim.overlay.hold_connections(now);
         if self.confirms.0.len() > CONFIRMS_MAX {
             self.end_confirm(ticket);
-        } else {
-            self.end_confirm_if_all(ticket);
+            return;
         }
+        if !self.store.is_next_bulk() {
+            self.flush(); // the write may be waiting for others to join its batch
+        }
+        self.ask_again(ticket);
     }
 
     /// Polls the unconfirmed members, or ends the confirmation at its deadline.
@@ -225,13 +227,4 @@ impl Protocol {
     pub(in crate::proto) fn running_confirms(&self) -> impl DoubleEndedIterator<Item = &u64> {
         self.confirms.0.keys()
     }
-}
-
-pub(in crate::proto) fn on_ask_held(cx: &mut Context, store: &Store, from: &NodeId, ask: &AskHeld) {
-    let holds = store
-        .kept_type(&ask.state_type)
-        .is_some_and(|state_type| store.holds(&state_type, &ask.source, ask.epoch, ask.seq));
-    // Older versions skip `LACKED`.
-    let answer = if holds { kind::HELD } else { kind::LACKED };
-    cx.send_part(from, answer, &Held { ticket: ask.ticket });
 }

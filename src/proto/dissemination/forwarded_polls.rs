@@ -54,10 +54,11 @@ impl ForwardedPolls {
     /// Passes an answer back if it belongs to a forwarded poll.
     pub(super) fn pass_back(&mut self, cx: &mut Context, from: &NodeId, answer: HeldBy) {
         let is_awaited = |poll: &ForwardedPoll| poll.next_hop == *from && poll.target == answer.node_id;
-        if self.open.get(&answer.ticket).is_some_and(is_awaited)
-            && let Some(ForwardedPoll { asker, ticket, .. }) = self.open.remove(&answer.ticket)
-        {
-            cx.send_part(&asker, kind::HELD_BY, &HeldBy { ticket, ..answer });
+        let Some(poll) = self.open.get(&answer.ticket).filter(|poll| is_awaited(poll)) else { return };
+        cx.send_part(&poll.asker, kind::HELD_BY, &HeldBy { ticket: poll.ticket, ..answer });
+        // A member that lacks the record answers again when that arrives.
+        if answer.holds {
+            self.open.remove(&answer.ticket);
         }
     }
 }

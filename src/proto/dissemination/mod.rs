@@ -19,6 +19,7 @@ mod forwarded_polls;
 pub(super) mod gossip;
 mod helpers;
 mod in_transit;
+mod kept_polls;
 mod loss_detection;
 mod relaying;
 mod relays;
@@ -134,6 +135,7 @@ pub(super) struct Spreader {
     taken: Vec<u64>,
     pub(super) help_requests: HelpRequests,
     polls: ForwardedPolls,
+    pub(super) kept_polls: kept_polls::KeptPolls,
 }
 
 impl Spreader {

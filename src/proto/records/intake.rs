@@ -1,7 +1,7 @@
 //! Admits peers' records to the store, whether they came by relay, gossip or push-pull.
 
 use super::path::RecordPath;
-use crate::proto::{Members, Now, Protocol, Store, store::lamport};
+use crate::proto::{Members, Now, Output, Protocol, Store, store::lamport};
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
@@ -68,6 +68,18 @@ impl Protocol {
             && let Some(sample) = crate::proto::Sample::spread_of(batch, now)
         {
             sample.keep_in(&mut self.samples);
+        }
+        if outcome.accepted > 0
+            && self.sync_state.is_synced()
+            && batch.source != self.me
+            && let Some(last) = batch.records.iter().rfind(|record| !record.deleted)
+        {
+            let records = usize::try_from(outcome.accepted).unwrap_or(usize::MAX);
+            self.cx.io.outputs.push_back(Output::Arrived {
+                source: batch.source.clone(),
+                written_ms: last.timestamp_ms,
+                records,
+            });
         }
         self.perform_effects(effects);
         if outcome.rewritten {
