@@ -94,7 +94,7 @@ pub(in crate::control) async fn answer(
             let wait = wait.map(Duration::from_millis);
             tokio::select! {
                 biased; // write the record even if the client has disconnected
-                set = set(service, &state_type, key, &value, options, wait) => sent(set),
+                set = set(service, &state_type, key, value, options, wait) => sent(set),
                 () = client.hung_up() => return Ok(()),
             }
         }
@@ -257,19 +257,33 @@ async fn set(
     service: &Service,
     state_type: &str,
     key: String,
-    value: &Value,
+    value: Value,
     options: Options,
     wait: Option<Duration>,
 ) -> Result<RecordWritten, Refusal> {
     if state_type == BACKENDS {
-        list_edits::check_room_for_record(service, &key, value)?;
+        list_edits::check_room_for_record(service, &key, &value)?;
     }
     let cluster = service.cluster();
     let state_type = named(cluster, state_type);
     if wait.is_some() && options != Options::default() {
         return Err(Refusal::Fault("wait cannot be combined with ttl or urgent".into()));
     }
-    let (record, warning) = write(cluster, &state_type, &key, value, options)?;
+    // On the node's thread, the record and its poll leave in one packet. A table's own work stays off that thread.
+    let is_for_node = wait.is_some() && !state_type.is_reserved();
+    let writing = write_and_confirm(cluster.clone(), state_type, key, value, options, wait);
+    if is_for_node { cluster.driver().on_node_runtime(writing).await? } else { writing.await }
+}
+
+async fn write_and_confirm(
+    cluster: Cluster,
+    state_type: StateType,
+    key: String,
+    value: Value,
+    options: Options,
+    wait: Option<Duration>,
+) -> Result<RecordWritten, Refusal> {
+    let (record, warning) = write(&cluster, &state_type, &key, &value, options)?;
     let mut answer = RecordWritten { record: Some(of_record(&record)), warning, ..RecordWritten::default() };
     let Some(limit) = wait else { return Ok(answer) };
     let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {

@@ -114,7 +114,7 @@ impl Fleet {
             }
             8 => {
                 _ = tables
-                    .step(now, |fleet, effects| fleet.drains.advance(&target, 0, true, &mut effects.drains))
+                    .step(now, |fleet, effects| fleet.drains.advance(&target, 0, true, &mut effects.drains));
             }
             9 => tables.counters.set(&target, world.rng.u64(..9), &mut Changes::new(true)),
             10 => _ = tables.flows.insert(flow_key(key.into()), flow(), now, &mut Changes::new(true)),
