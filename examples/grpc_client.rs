@@ -5,13 +5,15 @@
 
 use std::time::Duration;
 
-use hyper::Request;
-use phalanx::lb::{Fleet, RequestBody};
+use hyper::{Request, Response, body::Incoming};
+use hyper_util::client::legacy::connect::HttpConnector;
+use phalanx::lb::{Fleet, Http2Client, Pool, PoolBody};
 use phalanx::{Cluster, Config};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
-use tonic::{Status, body::Body, transport::Endpoint};
+use tokio::time::timeout;
+use tonic::{Status, body::Body};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
-use tower::{BoxError, ServiceBuilder, ServiceExt};
+use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneService};
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
@@ -20,19 +22,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     cluster.start().await?;
     pool.wait_ready(Duration::from_secs(30)).await?;
 
-    let channels = pool.client(|backend| {
-        let endpoint =
-            Endpoint::from_shared(format!("http://{}", backend.address())).expect("an address is a URI");
-        // Without pings, a stream to a lost host would never end. The server must allow them this often.
-        let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(10));
-        let channel = endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy();
-        channel.map_request(|request: Request<RequestBody>| request.map(Body::new))
-    });
-    let channels = channels.answer_within(Duration::from_secs(10));
-    // Callers repeat a call after `Unavailable`. tonic would report the pool's errors as `Unknown`.
-    let unavailable = |error: BoxError| Status::unavailable(error.to_string());
-    let channels = ServiceBuilder::new().boxed_clone().map_err(unavailable).service(channels);
-    let client = HealthClient::new(channels);
+    let client = HealthClient::new(channel(&pool));
 
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await? {
@@ -42,7 +32,9 @@ pub(crate) async fn main() -> Result<(), BoxError> {
                 let mut updates = client.watch(HealthCheckRequest::default()).await?.into_inner();
                 while updates.message().await?.is_some() {}
             } else {
-                client.check(HealthCheckRequest::default()).await?;
+                let mut request = tonic::Request::new(HealthCheckRequest::default());
+                request.set_timeout(Duration::from_secs(60));
+                client.check(request).await?;
             }
             Ok::<_, Status>(line)
         };
@@ -54,4 +46,41 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         });
     }
     Ok(cluster.stop().await?)
+}
+
+/// Takes the place of tonic's `Channel`. A client that is made `with_origin` sends that host to the backends.
+pub(crate) fn channel(pool: &Pool) -> BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status> {
+    let mut connector = HttpConnector::new();
+    connector.set_connect_timeout(Some(Duration::from_secs(1)));
+    connector.set_nodelay(true);
+    // These end a stream to a lost host. Pings of HTTP/2 would too, but gRPC's servers allow only one in five minutes.
+    connector.set_keepalive(Some(Duration::from_secs(10)));
+    connector.set_keepalive_interval(Some(Duration::from_secs(5)));
+    connector.set_keepalive_retries(Some(4));
+    let backends = pool.client(move |_| Http2Client::new(connector.clone()));
+    BoxCloneService::new(service_fn(move |request| {
+        let limit = time_limit(&request).unwrap_or(Duration::MAX);
+        let answer = timeout(limit, backends.clone().oneshot(request));
+        async move {
+            let answer = answer.await.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+            // As in all of gRPC, a call whose connection has broken may have arrived.
+            answer.map_err(|error| Status::unavailable(error.to_string()))
+        }
+    }))
+}
+
+/// The limit that a caller has given with `set_timeout`.
+fn time_limit(request: &Request<Body>) -> Option<Duration> {
+    let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
+    let (count, unit) = text.split_at(text.len().checked_sub(1)?);
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
 }

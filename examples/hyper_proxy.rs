@@ -9,11 +9,14 @@
 //! | `HTTP2` | if set, the backends speak HTTP/2, and so get no `WebSocket` | |
 
 use std::net::{IpAddr, SocketAddr};
-use std::{env, pin::pin, sync::Arc, time::Duration};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+use std::{env, pin::Pin, pin::pin, sync::Arc, time::Duration};
 
+use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
-use hyper::{body::Incoming, http::uri::Authority, server::conn::http1, upgrade::OnUpgrade};
+use hyper::{http::uri::Authority, server::conn::http1, upgrade::OnUpgrade};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -30,8 +33,10 @@ use tower::{BoxError, ServiceBuilder, ServiceExt, util::BoxCloneSyncService};
 
 /// A visitor's time for the head of a request, which also ends an idle connection.
 const HEAD_MAX: Duration = Duration::from_secs(30);
-/// The life of a visitor's connection. It bounds a response or a `WebSocket` that has stalled.
-const CONNECTION_MAX: Duration = Duration::from_secs(3_600);
+/// A visitor's connection ends once no response has moved in such a period.
+const STALL_MAX: Duration = Duration::from_secs(3_600);
+/// The life of a `WebSocket`.
+const TUNNEL_MAX: Duration = Duration::from_secs(3_600);
 /// The time that open requests get when their connection is to end.
 const GRACE: Duration = Duration::from_secs(30);
 
@@ -137,7 +142,10 @@ impl Proxy {
         mut is_stopping: watch::Receiver<bool>,
     ) {
         let _ = stream.set_nodelay(true); // the visitor may be gone already
+        let progress = Progress::default();
+        let of_responses = progress.clone();
         let service = ServiceBuilder::new()
+            .map_response(move |response: Answer| response.map(|body| of_responses.follow(body)))
             .map_request(move |mut request: Request<Incoming>| {
                 request.extensions_mut().insert(visitor);
                 request
@@ -150,7 +158,8 @@ impl Proxy {
         let mut connection = pin!(connection.with_upgrades());
         tokio::select! {
             _ = connection.as_mut() => return,
-            () = end_of_life(&mut is_stopping) => {}
+            () = progress.stalled() => {}
+            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = timeout(GRACE, connection).await;
@@ -205,12 +214,54 @@ async fn tunnel(ends: [OnUpgrade; 2], picked: Arc<Picked>, mut is_stopping: watc
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut visitor, &mut backend) => {}
         () = picked.draining() => {}
-        () = end_of_life(&mut is_stopping) => {}
+        _ = timeout(TUNNEL_MAX, is_stopping.wait_for(|is_stopping| *is_stopping)) => {}
     }
 }
 
-async fn end_of_life(is_stopping: &mut watch::Receiver<bool>) {
-    let _ = timeout(CONNECTION_MAX, is_stopping.wait_for(|is_stopping| *is_stopping)).await;
+/// Whether a connection's responses have moved since the last look.
+#[derive(Clone, Default)]
+struct Progress(Arc<AtomicBool>);
+
+impl Progress {
+    fn follow(self, body: PoolBody<Incoming>) -> Followed {
+        self.0.store(true, Relaxed);
+        Followed { body, progress: self }
+    }
+
+    async fn stalled(&self) {
+        sleep(STALL_MAX).await;
+        while self.0.swap(false, Relaxed) {
+            sleep(STALL_MAX).await;
+        }
+    }
+}
+
+/// A response's body that reports its progress.
+struct Followed {
+    body: PoolBody<Incoming>,
+    progress: Progress,
+}
+
+impl Body for Followed {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        self.progress.0.store(true, Relaxed);
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }
 
 fn status_of(error: &BoxError) -> StatusCode {

@@ -3,7 +3,8 @@
 //! Nothing of this is shared, so a client that provokes errors cannot affect another balancer.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -23,12 +24,40 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 const WAIT_MAX: Duration = Duration::from_secs(15);
 /// How long a peer's circuit keeps a backend from its first trial.
 const DOUBT: Duration = Duration::from_secs(1);
+/// The least time between two warnings about one backend, since visitors can provoke them.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Counts how often any backend was set aside or has returned. A backend does not know its pools, so they compare this.
+static REVISION: AtomicU64 = AtomicU64::new(0);
+
+pub(super) fn revision() -> u64 {
+    REVISION.load(Acquire)
+}
+
+/// Who may have caused an error.
+#[derive(Clone, Copy)]
+pub(super) enum Blame {
+    /// No connection could be made.
+    Backend,
+    /// The request may have provoked the error. This is the hash of its key.
+    Request(Option<u64>),
+}
 
 #[derive(Default)]
 pub(super) struct Streak {
     errors: AtomicU32,
     /// Boxed, since a pick reads only `errors` of a backend that works.
-    trial: Box<Mutex<Option<NextTrial>>>,
+    details: Box<StreakDetails>,
+}
+
+#[derive(Default)]
+struct StreakDetails {
+    /// See [`Streak::rank`].
+    rank: AtomicU64,
+    /// The key of all requests that have failed, or else 0.
+    sole_key: AtomicU64,
+    trial: Mutex<Option<NextTrial>>,
+    warned: Mutex<Option<Instant>>,
 }
 
 struct NextTrial {
@@ -39,60 +68,109 @@ struct NextTrial {
 }
 
 impl Streak {
-    /// Whether the last request has failed.
-    pub(super) fn has_erred(&self) -> bool {
-        self.errors.load(Relaxed) > 0
+    pub(super) fn errors(&self) -> u32 {
+        self.errors.load(Relaxed)
     }
 
-    pub(super) fn is_set_aside(&self) -> bool {
-        self.errors.load(Relaxed) >= ERRORS_MAX
+    /// Whether the last request has failed.
+    pub(super) fn has_erred(&self) -> bool {
+        self.errors() > 0
+    }
+
+    /// Whether the errors are too many. A pool may have to use the backend all the same.
+    pub(super) fn is_failing(&self) -> bool {
+        self.errors() >= ERRORS_MAX
+    }
+
+    /// Like `is_failing`, but the errors of a single key count only for that key.
+    pub(super) fn is_failing_for(&self, key: Option<u64>) -> bool {
+        self.is_failing() && [0, key.unwrap_or(0)].contains(&self.details.sole_key.load(Relaxed))
+    }
+
+    /// Orders failing backends by when they began to fail. It is 0 if no request can have provoked that.
+    pub(super) fn rank(&self) -> u64 {
+        self.details.rank.load(Relaxed)
     }
 
     /// Returns whether that ends the backend's time aside.
     pub(super) fn note_success(&self) -> bool {
         // Only a change writes, so that cores keep sharing the cache line.
-        self.has_erred() && self.errors.swap(0, Relaxed) >= ERRORS_MAX
+        self.has_erred() && self.lower_to(0)
     }
 
-    /// Returns whether that sets the backend aside.
-    pub(super) fn note_error(&self) -> bool {
+    /// Returns whether that error was one too many.
+    pub(super) fn note_error(&self, blame: Blame) -> bool {
         let one_more = |errors: u32| Some(errors.saturating_add(1).min(ERRORS_MAX));
-        let is_one_too_many = self.errors.fetch_update(Relaxed, Relaxed, one_more) == Ok(ERRORS_MAX - 1);
+        let (Ok(before) | Err(before)) = self.errors.fetch_update(Relaxed, Relaxed, one_more);
+        let has_other_key = self.note_key(blame, before == 0);
+        if before < ERRORS_MAX - 1 {
+            return false;
+        }
+        let is_one_too_many = before == ERRORS_MAX - 1;
         if is_one_too_many {
             self.plan_trial(Duration::ZERO, REQUESTS_PER_TRIAL);
+        }
+        let rank = match blame {
+            Blame::Backend => 0,
+            Blame::Request(_) if is_one_too_many => REVISION.fetch_add(1, Release) + 1,
+            Blame::Request(_) => self.rank(),
+        };
+        if is_one_too_many || has_other_key || rank != self.rank() {
+            self.set_rank(rank);
         }
         is_one_too_many
     }
 
+    /// Returns whether the errors are no longer those of a single key.
+    fn note_key(&self, blame: Blame, is_first: bool) -> bool {
+        let key = if let Blame::Request(Some(key)) = blame { key } else { 0 };
+        let sole_key = &self.details.sole_key;
+        if is_first {
+            sole_key.store(key, Relaxed);
+        }
+        let is_other = ![0, key].contains(&sole_key.load(Relaxed));
+        if is_other {
+            sole_key.store(0, Relaxed);
+        }
+        is_other
+    }
+
+    /// Returns whether a warning is due, and notes it.
+    pub(super) fn take_warning(&self) -> bool {
+        let now = clock::monotonic();
+        let mut warned = lock(&self.details.warned);
+        let is_due = warned.is_none_or(|warned| now.saturating_duration_since(warned) >= WARNING_INTERVAL);
+        if is_due {
+            *warned = Some(now);
+        }
+        is_due
+    }
+
     /// Sets the backend aside for a peer's failures, until a request of this node succeeds.
     pub(super) fn doubt(&self) {
-        if !self.is_set_aside() {
+        if !self.is_failing_for(None) {
             self.plan_trial(DOUBT, 0);
             self.errors.store(DOUBTED, Relaxed);
+            self.note_key(Blame::Backend, true);
+            self.set_rank(0);
         }
     }
 
     /// Undoes `doubt`, unless a trial has failed.
     pub(super) fn end_doubt(&self) {
-        let _ = self.errors.compare_exchange(DOUBTED, 0, Relaxed, Relaxed);
-    }
-
-    /// Uses the backend again until its next error, because it may have been repaired.
-    pub(super) fn pardon(&self) {
-        self.errors.fetch_min(ERRORS_MAX - 1, Relaxed);
-    }
-
-    /// Ends the pause before the next trial. When all backends fail, the fault may be none of theirs, and the first to
-    /// recover must not have all requests for long.
-    pub(super) fn hurry(&self) {
-        if let Some(trial) = &mut *lock(&self.trial) {
-            trial.pause = Duration::ZERO;
+        if self.errors() == DOUBTED {
+            self.lower_to(0);
         }
+    }
+
+    /// Uses the backend again until its next error, because it may have been repaired. Returns whether it was failing.
+    pub(super) fn pardon(&self) -> bool {
+        self.is_failing() && self.lower_to(ERRORS_MAX - 1)
     }
 
     /// Counts a draw of the backend, which stands for that many of the pool's requests. Returns whether it is a trial.
     pub(super) fn take_trial(&self, requests: u64) -> bool {
-        let Ok(mut trial) = self.trial.try_lock() else { return false };
+        let Ok(mut trial) = self.details.trial.try_lock() else { return false };
         let Some(trial) = &mut *trial else { return false };
         trial.requests = trial.requests.saturating_sub(requests);
         let now = clock::monotonic();
@@ -105,7 +183,29 @@ impl Streak {
         true
     }
 
+    /// Ends the pause before the next trial. When all backends fail, the fault may be none of theirs, and the first to
+    /// recover must not have all requests for long.
+    pub(super) fn hurry(&self) {
+        if let Some(trial) = &mut *lock(&self.details.trial) {
+            trial.pause = Duration::ZERO;
+        }
+    }
+
     fn plan_trial(&self, pause: Duration, requests: u64) {
-        *lock(&self.trial) = Some(NextTrial { since: clock::monotonic(), pause, requests });
+        *lock(&self.details.trial) = Some(NextTrial { since: clock::monotonic(), pause, requests });
+    }
+
+    fn set_rank(&self, rank: u64) {
+        self.details.rank.store(rank, Relaxed);
+        REVISION.fetch_add(1, Release);
+    }
+
+    /// Returns whether the backend was failing.
+    fn lower_to(&self, errors: u32) -> bool {
+        let was_failing = self.errors.fetch_min(errors, Relaxed) >= ERRORS_MAX;
+        if was_failing {
+            REVISION.fetch_add(1, Release);
+        }
+        was_failing
     }
 }

@@ -2,6 +2,7 @@
 
 mod demo;
 mod proxy;
+mod tunnels;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

@@ -6,8 +6,10 @@ use async_trait::async_trait;
 use phalanx::lb::{self, Fleet, Picked, Pool};
 use phalanx::{Cluster, Config, control};
 use pingora::lb::health_check::{HealthCheck, HttpHealthCheck};
-use pingora::services::{ServiceReadyNotifier, background::BackgroundService};
+use pingora::services::{ServiceReadyNotifier, background::BackgroundService, listening::Service};
 use pingora::{listeners::tls::TlsSettings, prelude::*, server::ShutdownWatch};
+
+use crate::tunnels::{Drainable, end_at_drain};
 
 /// The most backends that one request tries.
 const ATTEMPTS_MAX: usize = 3;
@@ -100,14 +102,18 @@ impl ProxyHttp for Proxy {
         let is_safe =
             !has_begun && is_upstream && s.req_header().method.is_idempotent() && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
-        // A visitor who gives up before the answer counts against the backend, and one who aborts a download does not.
-        let may_retry = ctx.give_up(if is_upstream || !has_begun { Picked::erred } else { |_| {} });
+        // A visitor who hangs up says nothing against the backend.
+        let may_retry = ctx.give_up(if is_upstream { Picked::erred } else { |_| {} });
         error.set_retry(is_safe && may_retry);
         error
     }
 
     async fn response_filter(&self, s: &mut Session, head: &mut ResponseHeader, ctx: &mut Ctx) -> Result<()> {
         let Some(picked) = &ctx.at else { return Ok(()) };
+        if head.status == 101 {
+            picked.succeeded(); // a trial must not last as long as the WebSocket
+            end_at_drain(picked);
+        }
         let fits_cookie = picked.name().bytes().all(|byte| byte.is_ascii_graphic() && byte != b';');
         if fits_cookie && home(s) != Some(picked.name()) {
             let cookie = format!("backend={}; Path=/; Secure; HttpOnly; SameSite=Lax", picked.name());
@@ -204,7 +210,8 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let pool = fleet.pool(values(options, "--pool=").next().unwrap_or("web"));
     let (rules, limits) = (lb::LimitRules::attach(&cluster)?, lb::Limits::attach(&cluster)?);
     let proxy = Proxy { pool: pool.clone(), rules: rules.clone(), limits };
-    let mut proxy = http_proxy_service(&server.configuration, proxy);
+    let proxy = pingora::proxy::http_proxy(&server.configuration, proxy);
+    let mut proxy = Service::new("proxy".into(), Drainable(Arc::new(proxy)));
     if options.contains(&"--no-tls") {
         proxy.add_tcp(listen);
     } else {

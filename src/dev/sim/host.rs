@@ -284,7 +284,7 @@ impl World {
             Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
             Output::OldState(_) => record.has_old_state = true,
             Output::Release { peer } => self.release(pid, &peer),
-            Output::Probed { .. } | Output::Decided(_) | Output::Forgotten(_) => {}
+            Output::Probed { .. } | Output::Decided(_) | Output::Forgotten(_) | Output::Arrived { .. } => {}
             Output::Orders(news) => self.note(&name, &format!("{news:?}")),
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
@@ -332,7 +332,6 @@ impl World {
                 }
             }
             Output::Mapped(_) => unreachable!("no simulated node has a map"),
-            Output::Arrived { .. } => {}
             Output::NodeFailed(node) => record.failed.push(node),
             Output::AskProviders => record.asked_providers += 1,
             Output::Confirmed { ticket, holders } => {

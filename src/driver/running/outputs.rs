@@ -146,7 +146,7 @@ impl Running {
             }
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
             Output::Arrived { source, written_ms, records } => {
-                driver.arrivals.note(source, written_ms, records)
+                driver.arrivals.note(source, written_ms, records);
             }
             Output::NodeFailed(node) => driver.providers.node_failed(&node),
             Output::Forgotten(node) => lines.push(move || {

@@ -114,11 +114,10 @@ impl ModelFleet {
 
     fn write(&mut self, source: usize, of: StateType, key: &str, value: Option<Value>) {
         self.version += 1;
-        let record =
-            SyncableState::new(of, key, value.clone().unwrap_or(Value::NIL), self.version, id(source));
+        let record = |value| SyncableState::new(of, key, value, self.version, id(source));
         let change = match value {
-            Some(_) => StateChange::Put { new: record, old: None },
-            None => StateChange::Removed { old: record },
+            Some(value) => StateChange::Put { new: record(value), old: None },
+            None => StateChange::Removed { old: record(Value::NIL) },
         };
         for node in &mut self.nodes {
             node.inboxes[source].push_back(change.clone());

@@ -5,6 +5,7 @@ use std::{any::Any, sync::Arc};
 
 use arc_swap::ArcSwap;
 
+use super::silence::AnswerCount;
 use crate::util::small_map::SmallMap;
 
 /// The requests that avoid kept connections after a reset. A time in place of this count could use up the host's ports.
@@ -15,6 +16,7 @@ pub(super) struct KeptClients {
     /// One client for each `PoolClient`.
     by_id: ArcSwap<SmallMap<u64, Arc<dyn Any + Send + Sync>>>,
     wary_requests: AtomicU32,
+    pub(super) answers: AnswerCount,
 }
 
 impl KeptClients {
@@ -26,6 +28,10 @@ impl KeptClients {
         let client = make();
         self.set(id, Some(&(Arc::new(client.clone()) as _)));
         client
+    }
+
+    pub(super) fn clear(&self) {
+        self.by_id.store(Arc::default());
     }
 
     pub(super) fn remove(&self, id: u64) {

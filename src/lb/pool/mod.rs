@@ -9,9 +9,12 @@ mod error_chain;
 mod kept_clients;
 mod keyed;
 mod no_backend;
+mod outliers;
 pub(super) mod roster;
 #[cfg(feature = "tower")]
 mod service;
+#[cfg(feature = "tower")]
+mod silence;
 pub(super) mod slot;
 mod upstream;
 mod weighted;
@@ -52,8 +55,7 @@ impl Fleet {
 /// would have fewer open requests for its weight. So a slow backend gets less, and none gets over three times its share.
 /// There are no latency averages and no slow start.
 ///
-/// - After five errors in a row, this node sets a backend aside. It then gets a trial after 200 requests or more, or after
-///   15 s at the latest. A success returns it. A pick that finds no other backend uses it all the same.
+/// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under "The pool".
 /// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
 /// - A drain waits for every pick that it does not prevent.
 /// - A removed backend gets no further pick.
@@ -98,8 +100,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's weight is ready.
-    /// Otherwise it uses all zones, and so it does if the filter of [`pick_where`](Self::pick_where) accepts no backend
+    /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's weight is ready and
+    /// not set aside. Otherwise it uses all zones, and so it does if the filter of [`pick_where`](Self::pick_where) accepts no backend
     /// of the zone.
     #[must_use]
     pub fn prefer_zone(self) -> Self {

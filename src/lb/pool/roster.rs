@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 
 use super::no_backend::{Headcount, NoBackend};
+use super::outliers::Outliers;
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
 use crate::lb::{Backend, drain::ProgramLoad, error_streak::Streak, steering::pools_of};
@@ -55,12 +56,15 @@ impl Rosters {
         read(&self.by_pool).values().cloned().collect()
     }
 
-    /// The names of the ready backends that get only trials.
+    /// The names of the ready backends that have too many errors in a row.
     #[cfg(feature = "metrics")]
     pub(in crate::lb) fn set_aside(&self) -> BTreeSet<String> {
         let snapshots: Vec<_> = self.all().iter().map(|roster| roster.snapshot.load_full()).collect();
         let ready = snapshots.iter().flat_map(|snapshot| snapshot.sets[Set::Ready as usize].slots());
-        ready.filter(|slot| slot.is_set_aside()).map(|slot| slot.name().to_owned()).collect()
+        ready
+            .filter(|slot| slot.count.streak.is_failing_for(None))
+            .map(|slot| slot.name().to_owned())
+            .collect()
     }
 
     /// Returns the signal that a host name awaits its lookup.
@@ -160,6 +164,7 @@ struct Snapshot {
     zone_weight: u64,
     headcount: Headcount,
     awaited_lookups: usize,
+    outliers: Outliers,
 }
 
 impl PoolRoster {
@@ -183,7 +188,7 @@ impl PoolRoster {
                 return Err(NoBackend::new(self.name(), snapshot.headcount));
             };
             // A slot closes only after a snapshot without it was stored, so the next round cannot meet it again.
-            if let Some(picked) = slot.enter() {
+            if let Some(picked) = slot.enter(key) {
                 return Ok(picked);
             }
         }
@@ -374,15 +379,20 @@ impl Snapshot {
         accept: &impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
         let [ready, near, down] = &self.sets;
+        // The backends that the floor has kept may all lack an address, which it does not know. Failing ones then stand in.
+        let set = if ready.total() == 0 { down } else { ready };
+        let outliers = || {
+            self.outliers.renew(set, near);
+            &self.outliers
+        };
+        let is_set_aside = |slot: &Slot| slot.count.streak.is_failing() && outliers().is_set_aside(slot, key);
         if scope == PickScope::OwnZoneFirst
-            && near.total() * 2 >= self.zone_weight
-            && let Some(slot) = near.choose_working(key, accept)
+            && (near.total() - outliers().near_weight()) * 2 >= self.zone_weight
+            && let Some(slot) = near.choose_working(key, accept, is_set_aside)
         {
             return Some(slot);
         }
-        // The backends that the floor has kept may all lack an address, which it does not know. Failing ones then stand in.
-        let set = if ready.total() == 0 { down } else { ready };
-        if let Some(slot) = set.choose_working(key, accept) {
+        if let Some(slot) = set.choose_working(key, accept, is_set_aside) {
             return Some(slot);
         }
         let set_aside = set.choose(key, accept)?;

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::{fmt, net::SocketAddr};
+use std::{fmt, net::SocketAddr, num::NonZero};
 
 use tokio::sync::watch;
 
 #[cfg(feature = "tower")]
 use super::kept_clients::KeptClients;
 use super::upstream::Upstream;
-use crate::lb::{Backend, drain::Count};
-use crate::types::members::owner_hash;
+use crate::lb::{Backend, drain::Count, error_streak::Blame};
+use crate::types::{error::OneLine, members::owner_hash};
 
 /// The end of a request, where the fleet must know of it.
 #[derive(Clone, Copy)]
@@ -71,10 +71,6 @@ impl Slot {
         &self.count.target
     }
 
-    pub(super) fn is_set_aside(&self) -> bool {
-        self.count.streak.is_set_aside()
-    }
-
     /// Takes over the clients of the previous slot, unless something has changed from which a client may be made.
     #[cfg(feature = "tower")]
     pub(super) fn inherit_clients(&mut self, old: &Self) {
@@ -92,9 +88,9 @@ impl Slot {
     /// Counts a request; `None` if the slot was closed meanwhile.
     ///
     /// A drain closes the slot and then reads the count. This counts and then reads the slot. So one sees the other.
-    pub(super) fn enter(self: &Arc<Self>) -> Option<Picked> {
+    pub(super) fn enter(self: &Arc<Self>, key: Option<u64>) -> Option<Picked> {
         self.count.open.fetch_add(1, SeqCst);
-        let picked = Picked(Arc::clone(self));
+        let picked = Picked { slot: Arc::clone(self), key: key.and_then(NonZero::new) };
         self.is_open.load(SeqCst).then_some(picked)
     }
 }
@@ -106,25 +102,29 @@ pub(super) fn weight_of(entry: &Backend) -> u64 {
 /// The backend that a [`Pool`](super::Pool) has chosen. It counts as one open request until it is dropped, so keep it until
 /// the response has ended.
 #[must_use = "the request counts as ended once this is dropped"]
-pub struct Picked(Arc<Slot>);
+pub struct Picked {
+    slot: Arc<Slot>,
+    /// The hash of the request's key.
+    key: Option<NonZero<u64>>,
+}
 
 impl Picked {
     /// The backend's name in the shared list.
     #[must_use]
     pub fn name(&self) -> &str {
-        self.0.name()
+        self.slot.name()
     }
 
     /// The backend's address. A host name is resolved already.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        self.0.upstream.address()
+        self.slot.upstream.address()
     }
 
     /// The backend's description, which can outlive the request.
     #[must_use]
     pub fn upstream(&self) -> &Upstream {
-        &self.0.upstream
+        &self.slot.upstream
     }
 
     /// Waits until an order takes the backend out of this pool: a drain, a removal, `disable` or a weight of 0. A program can
@@ -140,7 +140,7 @@ impl Picked {
     /// # }
     /// ```
     pub fn draining(&self) -> impl Future<Output = ()> + Send + use<> {
-        let is_ordered_out = self.0.is_ordered_out.clone();
+        let is_ordered_out = self.slot.is_ordered_out.clone();
         async move {
             let _ = is_ordered_out.subscribe().wait_for(|is_out| *is_out).await; // this future has a sender
         }
@@ -148,53 +148,82 @@ impl Picked {
 
     /// Reports that the request succeeded.
     pub fn succeeded(&self) {
-        let is_back = self.0.count.streak.note_success();
+        let is_back = self.slot.count.streak.note_success();
         if is_back {
-            tracing::debug!(
-                backend = self.name(),
-                "a request has succeeded; the backend gets its share again"
-            );
+            self.log_return();
         }
-        self.0.count.failures.note_success();
+        self.slot.count.failures.note_success();
     }
 
     /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out. This opens no
-    /// circuit, because a client can provoke it. After five in a row, this node sets the backend aside.
+    /// circuit, because a client can provoke it. Errors in a row [set the backend aside](super::Pool). A visitor who leaves
+    /// is no error: report nothing then.
     pub fn erred(&self) {
-        self.note_error();
-        self.0.count.failures.note_success(); // it has accepted the connection
+        self.erred_with(&"the program has reported an error");
     }
 
     /// Reports that no connection could be made: it was refused, had no route or timed out. Four of these in a row, or
     /// half of the requests for a while, open the backend's circuit for
     /// [`FleetRules::open_for`](crate::lb::FleetRules::open_for). If its host name has another address, that is used first.
     pub fn unreachable(&self) {
-        self.note_error();
-        (self.0.reporter)(&self.0.count, RequestEnd::Unreachable(self.address()));
+        self.unreachable_with(&"no connection could be made");
+    }
+
+    pub(super) fn erred_with(&self, error: &dyn fmt::Display) {
+        self.note_error(self.blame_of_request(), error);
+        self.slot.count.failures.note_success(); // it has accepted the connection
+    }
+
+    pub(super) fn unreachable_with(&self, error: &dyn fmt::Display) {
+        self.note_error(Blame::Backend, error);
+        (self.slot.reporter)(&self.slot.count, RequestEnd::Unreachable(self.address()));
+    }
+
+    pub(super) fn blame_of_request(&self) -> Blame {
+        Blame::Request(self.key.map(NonZero::get))
     }
 
     /// Reports an error that says nothing about the backend's circuit, for it or against it.
-    pub(super) fn note_error(&self) {
-        let is_set_aside = self.0.count.streak.note_error();
-        if is_set_aside {
-            tracing::debug!(backend = self.name(), "too many errors in a row; the backend is set aside");
+    pub(super) fn note_error(&self, blame: Blame, error: &dyn fmt::Display) {
+        let streak = &self.slot.count.streak;
+        let is_one_too_many = streak.note_error(blame);
+        if is_one_too_many && streak.take_warning() {
+            tracing::warn!(
+                backend = self.name(),
+                error = %OneLine(&error),
+                advice = "check the backend; the pool still uses it if too few others work, and after a successful trial",
+                "too many errors in a row; the backend is set aside"
+            );
         }
+    }
+
+    /// Reports a good head. It ends a trial, but keeps the errors of a backend that may always fail in the body.
+    #[cfg(feature = "tower")]
+    pub(super) fn note_good_head(&self) {
+        let is_back = self.slot.count.streak.pardon();
+        if is_back {
+            self.log_return();
+        }
+    }
+
+    fn log_return(&self) {
+        tracing::debug!(backend = self.name(), "a request has succeeded; the backend gets its share again");
     }
 
     #[cfg(feature = "tower")]
     pub(super) fn slot(&self) -> &Slot {
-        &self.0
+        &self.slot
     }
 
     #[cfg(feature = "tower")]
     pub(super) fn authority(&self) -> Option<&http::uri::Authority> {
-        self.0.authority.as_ref()
+        self.slot.authority.as_ref()
     }
 }
 
 impl Drop for Picked {
     fn drop(&mut self) {
-        let slot = &self.0;
+        let slot = &self.slot;
         if slot.count.open.fetch_sub(1, SeqCst) == 1 && !slot.is_open.load(SeqCst) {
             (slot.reporter)(&slot.count, RequestEnd::Last);
         }

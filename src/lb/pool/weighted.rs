@@ -72,12 +72,13 @@ impl Weighted {
         &self,
         key: Option<u64>,
         accept: &impl Fn(&Slot) -> bool,
+        is_set_aside: impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
         let chosen = self.choose(key, accept)?;
-        if !chosen.is_set_aside() || chosen.count.streak.take_trial(self.total() / chosen.weight) {
+        if !is_set_aside(chosen) || chosen.count.streak.take_trial(self.total() / chosen.weight) {
             return Some(chosen);
         }
-        self.choose(key, &|slot: &Slot| !slot.is_set_aside() && accept(slot))
+        self.choose(key, &|slot: &Slot| !is_set_aside(slot) && accept(slot))
     }
 
     /// Chooses an accepted backend: by the hash of a key, or else by weight and load.

@@ -220,8 +220,11 @@ mod slow {
             let looker = scope.spawn(|| {
                 while !over.load(SeqCst) {
                     drains.table().attachment.without_feed(|| {
-                        let stored =
-                            Vec::from_iter(cluster.states(&StateType::DRAIN).into_iter().map(|it| it.key));
+                        let stored = cluster
+                            .states(&StateType::DRAIN)
+                            .into_iter()
+                            .map(|it| it.key)
+                            .collect::<Vec<_>>();
                         assert_eq!(drains.table().look(|logic| logic.keys("b")), stored);
                     });
                 }

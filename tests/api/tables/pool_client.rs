@@ -12,7 +12,7 @@ use phalanx::lb::{FleetRules, RequestBody, Upstream, UpstreamError};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, ServiceExt as _, limit::ConcurrencyLimit, service_fn};
 
-use super::pool::{alone, set};
+use super::pool::{alone, hold, set, shares};
 use super::{list, secs};
 
 fn counter() -> &'static AtomicUsize {
@@ -174,4 +174,33 @@ async fn a_client_is_kept_through_a_change_of_weight_and_goes_with_its_backend_o
     assert_eq!(clients(), 1);
     drop(client);
     assert_eq!(clients(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_requests_do_not_count_against_a_backend_that_has_answered_meanwhile() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 1);
+    let pool = fleet.pool("web");
+    let backend = service_fn(|request: Request<RequestBody>| async {
+        sleep(secs(if request.uri().path() == "/slow" { 60 } else { 1 })).await;
+        echo(request).await
+    });
+    let client = pool.client(move |_| backend);
+    let send =
+        |path| timeout(secs(5), client.clone().oneshot(Request::get(path).body(String::new()).unwrap()));
+    futures_util::future::join_all(["/slow"; 9].into_iter().chain(["/"]).map(send)).await;
+    set(&fleet, 2, |_| {});
+    assert!(shares(|| pool.pick().unwrap())[&1] >= 45);
+}
+
+#[tokio::test]
+async fn a_good_head_returns_a_backend_while_its_body_still_runs() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 1);
+    let pool = fleet.pool("web");
+    (0..5).for_each(|_| hold(&pool, "web-1").erred());
+    let _unread = pool.client(|_| service_fn(echo)).oneshot(Request::new("text".to_owned())).await.unwrap();
+    set(&fleet, 2, |_| {});
+    let _as_busy = hold(&pool, "web-2");
+    assert!(shares(|| pool.pick().unwrap())[&1] >= 45);
 }

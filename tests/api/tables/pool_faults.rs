@@ -148,3 +148,42 @@ async fn only_an_order_ends_the_wait_for_a_drain() {
     fleet.drains().cancel("web-1").unwrap();
     assert!(hold(&pool, "web-1").draining().now_or_never().is_none());
 }
+
+#[test]
+fn errors_that_a_visitor_can_provoke_set_aside_only_the_first_half_of_a_pool() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 6);
+    let pool = fleet.pool("web");
+    for name in ["web-5", "web-1", "web-3", "web-2", "web-4"] {
+        (0..5).for_each(|_| hold(&pool, name).erred());
+    }
+    let shares = shares(|| pool.pick().unwrap());
+    assert!([2, 4, 6].iter().all(|port| shares[port] >= 28), "{shares:?}");
+}
+
+#[test]
+fn backends_that_are_set_aside_are_missing_from_their_zone() {
+    let (_cluster, fleet) = alone(FleetRules::default(), Some("fra"));
+    list(&fleet, 6);
+    for number in 1..=3 {
+        set(&fleet, number, |entry| entry.zone = Some("fra".into()));
+    }
+    let pool = fleet.pool("web").prefer_zone();
+    for (failing, expected) in [("web-1", 45..=55), ("web-2", 20..=30)] {
+        (0..5).for_each(|_| hold(&pool, failing).erred());
+        assert!(expected.contains(&shares(|| pool.pick().unwrap())[&3]), "{failing}");
+    }
+}
+
+#[test]
+fn the_errors_of_one_key_move_only_that_key() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 3);
+    let pool = fleet.pool("web");
+    let is_home = |key: &String| pool.pick_by(key).unwrap().name() == "web-1";
+    let keys: Vec<_> = (0..100).map(|number| number.to_string()).filter(is_home).collect();
+    (0..5).for_each(|_| pool.pick_by(&keys[0]).unwrap().erred());
+    assert!(!is_home(&keys[0]) && is_home(&keys[2]));
+    pool.pick_by(&keys[1]).unwrap().erred();
+    assert!(!is_home(&keys[2]));
+}

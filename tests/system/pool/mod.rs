@@ -1,10 +1,15 @@
 //! Tests a program's pool among real programs: `twin` beside nginx and Envoy, `upstreams` in front of nginx and tonic, and
-//! `example` as the complete proxy. `faulty` has the backends.
+//! `example` and `grpc` as the examples have it. `faulty` and `shop` have the backends.
 
 mod example;
 mod faulty;
+mod grpc;
+#[path = "../../../examples/grpc_client.rs"]
+#[expect(dead_code, reason = "the tests of commands run its `main`")]
+mod grpc_client;
 #[path = "../../../examples/hyper_proxy.rs"]
 mod hyper_proxy;
+mod shop;
 mod twin;
 mod upstreams;
 

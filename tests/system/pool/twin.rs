@@ -1,5 +1,7 @@
 //! The example proxy and its twin get the same backends, traffic and faults. `--nocapture` shows the table.
 
+mod visitors;
+
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
@@ -42,8 +44,11 @@ async fn compare(name: &str, fault: Fault) {
     let backends = [0, 1, 2].map(|_| Faulty::start(&arrivals));
     let addresses = backends.each_ref().map(|backend| backend.address);
     let desk = Desk::new();
-    let twin =
-        if name == "nginx" { nginx_for(&desk, addresses).await } else { envoy_for(&desk, addresses).await };
+    let twin = if name == "nginx" {
+        nginx_for(&desk, addresses).await
+    } else {
+        envoy_for(&desk, include_str!("envoy.yaml"), addresses).await
+    };
     let Some(twin) = twin else { return };
     let mut variables = vec![("ANSWER_SECONDS", "3")];
     variables.extend((name == "envoy").then_some(("HTTP2", "1")));
@@ -99,13 +104,13 @@ async fn nginx_for(desk: &Desk, backends: [SocketAddr; 3]) -> Option<Program> {
     nginx(desk, &http).await
 }
 
-async fn envoy_for(desk: &Desk, backends: [SocketAddr; 3]) -> Option<Program> {
+async fn envoy_for(desk: &Desk, template: &str, backends: [SocketAddr; 3]) -> Option<Program> {
     let mut envoy = Program::envoy(desk)?;
     let endpoints = backends.map(|address| {
         let socket = serde_json::json!({ "address": address.ip(), "port_value": address.port() });
         serde_json::json!({ "endpoint": { "address": { "socket_address": socket } } }).to_string()
     });
-    let text = include_str!("envoy.yaml").replace("@ENDPOINTS", &endpoints.join(","));
+    let text = template.replace("@ENDPOINTS", &endpoints.join(","));
     desk.write("envoy.yaml", text.replace("@PORT", &envoy.front.port().to_string()));
     envoy.generated = None;
     envoy.start().await;

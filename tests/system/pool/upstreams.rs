@@ -12,15 +12,15 @@ use phalanx::{Cluster, Config};
 use rustls::{ClientConfig, RootCertStore, pki_types::CertificateDer};
 use tonic::transport::{Endpoint, Server, server::TcpIncoming};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
-use tower::{BoxError, ServiceExt as _, util::BoxCloneService};
+use tower::{BoxError, ServiceExt as _, util::BoxCloneSyncService};
 
 use super::faulty::{Arrivals, Fault, Faulty};
-use super::nginx;
-use crate::support::{agents::Desk, ports::reserved_port};
+use super::{nginx, shop::Shop};
+use crate::support::{agents::Desk, ports::reserved_port, wait::LIMIT};
 
-type Upstreams = BoxCloneService<Request<String>, Response<PoolBody<Incoming>>, BoxError>;
+pub(super) type Upstreams = BoxCloneSyncService<Request<String>, Response<PoolBody<Incoming>>, BoxError>;
 
-fn pool_of(addresses: &[SocketAddr]) -> (Cluster, Pool) {
+pub(super) fn pool_of(addresses: &[SocketAddr]) -> (Cluster, Pool) {
     let cluster = Cluster::new(Config::default()).unwrap();
     let fleet = Fleet::attach(&cluster).unwrap();
     for address in addresses {
@@ -29,7 +29,7 @@ fn pool_of(addresses: &[SocketAddr]) -> (Cluster, Pool) {
     (cluster, fleet.pool(""))
 }
 
-fn connector(
+pub(super) fn connector(
     root: &CertificateDer<'static>,
     name: &'static str,
     is_http2: bool,
@@ -56,7 +56,10 @@ fn upstreams(
     Upstreams::new(if is_tls { client.https() } else { client })
 }
 
-async fn send(client: &Upstreams, request: hyper::http::request::Builder) -> Result<String, BoxError> {
+pub(super) async fn send(
+    client: &Upstreams,
+    request: hyper::http::request::Builder,
+) -> Result<String, BoxError> {
     let response = client.clone().oneshot(request.body(String::new())?).await?;
     Ok(String::from_utf8(response.collect().await?.to_bytes().into())?)
 }
@@ -173,4 +176,34 @@ async fn tonics_channels_reach_its_server_past_a_refusing_and_a_blackholed_backe
     }
     let unknown = client.check(HealthCheckRequest { service: "unknown".into() }).await;
     assert_eq!(unknown.unwrap_err().code(), tonic::Code::NotFound);
+}
+
+#[tokio::test]
+async fn a_first_burst_beyond_the_backends_limit_of_streams_gets_further_connections() {
+    let shop = Shop::start().await;
+    let (_cluster, pool) = pool_of(&[shop.address]);
+    let client = pool.client(|_| Http2Client::new(HttpConnector::new()));
+    let streams =
+        (0..45).map(|_| client.clone().oneshot(Request::post("/events").body(String::new()).unwrap()));
+    let streams = tokio::time::timeout(LIMIT, futures_util::future::try_join_all(streams)).await;
+    assert_eq!(streams.unwrap().unwrap().len(), 45);
+}
+
+#[tokio::test]
+async fn routine_goaways_move_no_key_and_repeat_no_post() {
+    let arrivals = Arrivals::default();
+    let backends = [0, 1].map(|_| Faulty::start(&arrivals));
+    for backend in &backends {
+        backend.fault.send_replace(Fault::GoAway);
+    }
+    let (_cluster, pool) = pool_of(&backends.each_ref().map(|backend| backend.address));
+    let client = pool.client(|_| Http2Client::new(HttpConnector::new())).by_key(|_| Some("user"));
+    let mut homes = BTreeSet::new();
+    for number in 0..60 {
+        let request = Request::post(format!("/{number}")).body(String::new()).unwrap();
+        let response = client.clone().oneshot(request).await.unwrap();
+        homes.insert(response.extensions().get::<phalanx::lb::Upstream>().unwrap().address());
+    }
+    assert_eq!(homes.len(), 1);
+    assert!(arrivals.lock().unwrap().values().all(|times| *times == 1));
 }

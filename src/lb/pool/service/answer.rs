@@ -1,54 +1,89 @@
 //! Holds a pick while its request runs, and reports how that ends, also if it is dropped.
 
+use std::fmt::Display;
+
 use http::HeaderMap;
 
-use crate::lb::pool::slot::Picked;
+use super::{failure::AttemptFailure, http2::StreamPlace};
+use crate::lb::error_streak::Blame;
+use crate::lb::pool::{silence::RequestStart, slot::Picked};
 
-/// A request that has no answer yet. Dropping it counts as an error, since that is how a caller's time limit ends it.
-pub(super) struct Unanswered(Option<Picked>);
+/// A request that has no answer yet. A visitor who leaves drops it, and so does a caller's time limit.
+pub(super) struct Unanswered {
+    picked: Option<Picked>,
+    start: RequestStart,
+}
 
 impl Unanswered {
-    pub(super) const fn new(picked: Picked) -> Self {
-        Self(Some(picked))
+    pub(super) fn new(picked: Picked) -> Self {
+        Self { start: picked.slot().clients.answers.start(), picked: Some(picked) }
     }
 
     pub(super) fn picked(&self) -> &Picked {
-        self.0.as_ref().expect("only `end` takes it")
+        self.picked.as_ref().expect("only `end` takes it")
     }
 
     /// Leaves the report to the caller.
     pub(super) fn end(mut self) -> Picked {
-        self.0.take().expect("only `end` takes it")
+        self.picked.take().expect("only `end` takes it")
+    }
+
+    pub(super) fn report(&self, failure: AttemptFailure, error: &dyn Display) {
+        let Some(picked) = &self.picked else { return };
+        let slot = picked.slot();
+        match failure {
+            AttemptFailure::Unreachable => picked.unreachable_with(error),
+            AttemptFailure::NotConnected => picked.note_error(Blame::Backend, error),
+            AttemptFailure::Later => picked.erred_with(error),
+            AttemptFailure::Unprocessed => {
+                let is_silent = slot.clients.answers.note_dropped(self.start);
+                if !is_silent {
+                    return;
+                }
+                picked.note_error(picked.blame_of_request(), error);
+            }
+        }
+        if slot.count.streak.is_failing() {
+            slot.clients.clear(); // a connection may be dead without having ended
+        }
     }
 }
 
 impl Drop for Unanswered {
     fn drop(&mut self) {
-        if let Some(picked) = &self.0 {
-            picked.note_error();
-        }
+        self.report(
+            AttemptFailure::Unprocessed,
+            &"callers have given up, and it has answered nobody meanwhile",
+        );
     }
 }
 
 /// A response whose head has arrived. It is a success once it is dropped without a fault.
-///
-/// A good head alone is none: it would reset the errors of a backend that always fails in the body or the trailers.
-#[derive(Debug)]
 pub(super) struct Answering {
     pub(super) picked: Picked,
     has_erred: bool,
+    /// The backend's errors in a row when the head arrived.
+    errors_before: u32,
+    _stream: Option<StreamPlace>,
 }
 
 impl Answering {
-    pub(super) const fn new(picked: Picked) -> Self {
-        Self { picked, has_erred: false }
+    pub(super) fn new(picked: Picked, stream: Option<StreamPlace>) -> Self {
+        let errors_before = picked.slot().count.streak.errors();
+        Self { picked, has_erred: false, errors_before, _stream: stream }
     }
 
-    pub(super) fn note_fault(&mut self) {
+    pub(super) fn note_fault(&mut self, error: &dyn Display) {
         if !self.has_erred {
             self.has_erred = true;
-            self.picked.erred();
+            self.picked.erred_with(error);
         }
+    }
+
+    /// Notes that the body has broken off. A restart breaks all open responses, and is only one error.
+    pub(super) fn note_break(&mut self) {
+        self.has_erred |= self.picked.slot().count.streak.errors() > self.errors_before;
+        self.note_fault(&"a response has broken off");
     }
 }
 
@@ -60,11 +95,15 @@ impl Drop for Answering {
     }
 }
 
-/// Whether a head or trailers have `Unknown`, `DeadlineExceeded`, `Internal`, `Unavailable` or `DataLoss`. gRPC's other
-/// errors are about the call.
-pub(super) fn has_grpc_fault(headers: &HeaderMap) -> bool {
+/// The fault of a server that a head or trailers report. gRPC's other errors are about the call.
+pub(super) fn grpc_fault(headers: &HeaderMap) -> Option<&'static str> {
     static GRPC_STATUS: http::HeaderName = http::HeaderName::from_static("grpc-status");
-    headers
-        .get(&GRPC_STATUS)
-        .is_some_and(|code| matches!(code.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15"))
+    match headers.get(&GRPC_STATUS)?.as_bytes() {
+        b"2" => Some("gRPC status Unknown"),
+        b"4" => Some("gRPC status DeadlineExceeded"),
+        b"13" => Some("gRPC status Internal"),
+        b"14" => Some("gRPC status Unavailable"),
+        b"15" => Some("gRPC status DataLoss"),
+        _ => None,
+    }
 }

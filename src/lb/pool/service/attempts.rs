@@ -1,14 +1,19 @@
 //! A request on its way through up to three backends: which gets it, in what form, and whether it may be repeated.
 
-use std::sync::Arc;
+use std::{error::Error, sync::Arc};
 
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Response, StatusCode, Uri, request::Parts};
 use http_body::Body;
 
-use super::answer::{Answering, Unanswered, has_grpc_fault};
-use super::{BoxError, body::PoolBody, failure::AttemptFailure, spare_head::SpareHead};
-use crate::lb::pool::{NoBackend, Pool, Upstream, slot::Slot};
+use super::answer::{Answering, Unanswered, grpc_fault};
+use super::{
+    BoxError,
+    body::PoolBody,
+    failure::{AttemptFailure, is_turned_away},
+    spare_head::SpareHead,
+};
+use crate::lb::pool::{NoBackend, Pool, Upstream, error_chain::causes, slot::Slot};
 
 const ATTEMPTS_MAX: usize = 3;
 
@@ -17,17 +22,21 @@ pub(super) struct Attempts {
     scheme: Scheme,
     /// The hash of the request's key.
     key: Option<u64>,
+    /// The first attempt has met a routine GOAWAY, which must not move a key.
+    keeps_home: bool,
     pub(super) failed: Vec<(Upstream, AttemptFailure)>,
 }
 
 impl Attempts {
     pub(super) fn new(head: &Parts, scheme: Scheme, key: Option<u64>) -> Self {
-        Self { spare: SpareHead::of(head), scheme, key, failed: Vec::new() }
+        Self { spare: SpareHead::of(head), scheme, key, keeps_home: false, failed: Vec::new() }
     }
 
     /// Picks a backend that has not failed the request. If there is none, one that has accepted a connection may get another.
     pub(super) fn pick(&self, pool: &Pool) -> Result<Unanswered, NoBackend> {
-        let untried = pool.roster.pick(pool.scope, self.key, &|slot| self.failure_at(slot).is_none());
+        let untried = pool
+            .roster
+            .pick(pool.scope, self.key, &|slot| self.keeps_home || self.failure_at(slot).is_none());
         let picked = untried.or_else(|_| {
             pool.roster.pick(pool.scope, self.key, &|slot| {
                 matches!(self.failure_at(slot), Some(AttemptFailure::Unprocessed | AttemptFailure::Later))
@@ -58,13 +67,15 @@ impl Attempts {
     }
 
     /// Reports a failed attempt. Returns whether another may follow, if the body is still at hand.
-    pub(super) fn fail(&mut self, attempt: Unanswered, failure: AttemptFailure) -> bool {
+    pub(super) fn fail(
+        &mut self,
+        attempt: Unanswered,
+        failure: AttemptFailure,
+        error: &(dyn Error + 'static),
+    ) -> bool {
+        attempt.report(failure, causes(error).last().unwrap_or(error));
         let picked = attempt.end();
-        match failure {
-            AttemptFailure::Unreachable => picked.unreachable(),
-            AttemptFailure::NotConnected | AttemptFailure::Unprocessed => picked.note_error(),
-            AttemptFailure::Later => picked.erred(),
-        }
+        self.keeps_home = self.key.is_some() && self.failed.is_empty() && causes(error).any(is_turned_away);
         // Only once, so that a request that kills its backend does not go on to all (RFC 9110, 9.2.2).
         let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
         self.failed.push((picked.upstream().clone(), failure));
@@ -86,6 +97,7 @@ impl Attempts {
         mut response: Response<B>,
     ) -> Response<PoolBody<B>> {
         let picked = attempt.end();
+        picked.slot().clients.answers.note_answer();
         let status = response.status();
         response.extensions_mut().insert(picked.upstream().clone());
         let is_tunnel = self.spare.method() == Method::CONNECT && status.is_success();
@@ -94,9 +106,13 @@ impl Attempts {
             response.extensions_mut().insert(Arc::new(picked));
             return response.map(PoolBody::from);
         }
-        let mut answering = Answering::new(picked);
-        if status.is_server_error() || has_grpc_fault(response.headers()) {
-            answering.note_fault();
+        let mut answering = Answering::new(picked, response.extensions_mut().remove());
+        if status.is_server_error() {
+            answering.note_fault(&status);
+        } else if let Some(fault) = grpc_fault(response.headers()) {
+            answering.note_fault(&fault);
+        } else {
+            answering.picked.note_good_head();
         }
         let has_more = !response.body().is_end_stream();
         response.map(|body| PoolBody::of_response(body, has_more.then_some(answering)))

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
-use super::answer::{Answering, has_grpc_fault};
+use super::answer::{Answering, grpc_fault};
 use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 
@@ -111,13 +111,14 @@ impl<B: Body> Body for PoolBody<B> {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
             Some(Err(_)) | None => true,
         };
-        let is_fault = match &frame {
-            Some(Ok(frame)) => frame.trailers_ref().is_some_and(has_grpc_fault),
-            Some(Err(_)) => true,
-            None => false,
-        };
-        if is_fault && let Some(answering) = this.answering {
-            answering.note_fault();
+        match (&frame, &mut *this.answering) {
+            (Some(Ok(frame)), Some(answering)) => {
+                if let Some(fault) = frame.trailers_ref().and_then(grpc_fault) {
+                    answering.note_fault(&fault);
+                }
+            }
+            (Some(Err(_)), Some(answering)) => answering.note_break(),
+            _ => {}
         }
         if has_ended {
             *this.answering = None; // the request no longer counts as open

@@ -17,7 +17,12 @@ use tower_service::Service;
 use super::attempts::{Attempts, host_of};
 use super::call::BackendCall;
 use super::request_body::{RequestBody, Upload};
-use super::{BoxError, answer::Unanswered, body::PoolBody, failure::AttemptFailure};
+use super::{
+    BoxError,
+    answer::Unanswered,
+    body::PoolBody,
+    failure::{AttemptFailure, Silence},
+};
 use crate::lb::pool::{
     Pool, Upstream,
     error_chain::{causes, io_kinds},
@@ -32,8 +37,8 @@ type KeyHash = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 impl Pool {
     /// Returns a tower service that sends each request to a backend of this pool. Needs the feature `tower`.
     ///
-    /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for HTTP/1, an
-    /// [`Http2Client`](crate::lb::Http2Client), or tonic's `Channel`. It chooses the name that TLS verifies. Each request
+    /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for HTTP/1, or an
+    /// [`Http2Client`](crate::lb::Http2Client) for HTTP/2 and gRPC. It chooses the name that TLS verifies. Each request
     /// reaches the client with the backend's address in its URI, and its own host in the `Host` header. `make` is also called
     /// for a request that needs a new connection, so it should not clone one client.
     ///
@@ -57,8 +62,7 @@ impl Pool {
 /// - **A request counts for drains** until its response body ends or is dropped. After an upgrade, such as to a WebSocket,
 ///   the response's extensions have an `Arc<Picked>` instead: keep a clone for as long as the connection lasts. A backend's
 ///   client is dropped with its last request after a drain or a removal.
-/// - **Errors [set a backend aside](Pool):** a 5xx status, a reset, a time-out, a future that is dropped before the answer,
-///   and gRPC's server faults in the head or the trailers.
+/// - **It reports how each request ends,** so that errors [set a backend aside](Pool).
 /// - **A request is repeated where that is safe,** in up to three attempts: if the backend provably has not processed it, or
 ///   once if its method is idempotent and no answer has begun. At most 64 KiB of its body may have been read. So a POST is
 ///   never processed twice. After a backend has closed a connection of HTTP/1 under a request, its next 200 POSTs get new ones.
@@ -156,7 +160,7 @@ where
             Ok(attempt) => attempt,
             Err(error) => return Box::pin(async { Err(error.into()) }),
         };
-        let upload = Upload::new(body);
+        let upload = Upload::new(body, attempts.is_idempotent());
         let body = upload.begin().expect("nothing has read it");
         let call = self.0.begin(&attempts, &attempt, Some(head), body);
         Box::pin(Arc::clone(&self.0).follow(attempts, attempt, upload, call))
@@ -212,7 +216,7 @@ where
                 Ok(response) => return Ok(attempts.answer(attempt, response)),
                 Err(source) => UpstreamError { upstream: attempt.picked().upstream().clone(), source },
             };
-            let may_repeat = fail(&mut attempts, attempt, &upload, &error, self.clients.id);
+            let may_repeat = fail(&mut attempts, attempt, &upload, &error);
             let Some(body) = may_repeat.then(|| upload.begin()).flatten() else { return Err(error.into()) };
             attempt = attempts.pick(&self.clients.pool).map_err(|_| error)?;
             call = self.begin(&attempts, &attempt, None, body);
@@ -220,30 +224,21 @@ where
     }
 }
 
-/// Reports a failed attempt of the service `id`. Returns whether another may follow.
-fn fail(
-    attempts: &mut Attempts,
-    attempt: Unanswered,
-    upload: &Upload,
-    error: &UpstreamError,
-    id: u64,
-) -> bool {
+/// Reports a failed attempt. Returns whether another may follow.
+fn fail(attempts: &mut Attempts, attempt: Unanswered, upload: &Upload, error: &UpstreamError) -> bool {
     let is_stalled_upload = error.source.is::<Silence>() && upload.is_awaited();
     let has_bad_host = error.source.is::<InvalidUri>();
     if upload.has_failed() || is_stalled_upload || has_bad_host {
         drop(attempt.end()); // the fault is the caller's
         return false;
     }
-    let slot = attempt.picked().slot();
-    if slot.is_set_aside() {
-        slot.clients.remove(id); // its connection may be dead without having ended
-    }
-    let failure = AttemptFailure::of(&*error.source, upload.was_seen());
+    let was_seen = upload.end_attempt();
+    let failure = AttemptFailure::of(&*error.source, was_seen);
     // Only HTTP/1 closes a connection without saying which requests it has taken.
     if failure == AttemptFailure::Later && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>) {
-        slot.clients.note_reset();
+        attempt.picked().slot().clients.note_reset();
     }
-    attempts.fail(attempt, failure)
+    attempts.fail(attempt, failure, &*error.source)
 }
 
 /// Awaits an answer until `limit` after the body was last read.
@@ -307,10 +302,6 @@ impl<S> fmt::Debug for PoolClient<S> {
         f.debug_struct("PoolClient").field("pool", &self.0.clients.pool).finish_non_exhaustive()
     }
 }
-
-#[derive(Debug, thiserror::Error)]
-#[error("no answer within {0:?}")]
-struct Silence(Duration);
 
 /// The last attempt of a [`PoolClient`] has failed. A proxy answers 502, or 504 after a time-out. Needs the feature `tower`.
 #[derive(Debug)]

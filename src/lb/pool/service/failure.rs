@@ -1,10 +1,10 @@
 //! Tells from a client's error whether the backend may have processed the request.
 
-use std::{error::Error, io};
+use std::{error::Error, io, time::Duration};
 
 use hyper_util::client::legacy;
 
-use super::http2::NotConnected;
+use super::{http2::HandedBack, http2_connection::NotConnected};
 use crate::lb::pool::error_chain::{causes, io_kinds, is_unreachable};
 
 /// The meaning of a client's error.
@@ -15,7 +15,7 @@ pub(super) enum AttemptFailure {
     /// No connection was made for another reason, which may be this host's. With HTTP/2, hyper also gives no reason to a
     /// request that has waited for another one's connection.
     NotConnected,
-    /// The connection ended before the request was written, or the backend says that it has not processed it (RFC 9113, 8.7).
+    /// The request was not written, or the backend says that it has not processed it (RFC 9113, 8.7).
     Unprocessed,
     /// The backend may have processed the request.
     Later,
@@ -35,7 +35,7 @@ impl AttemptFailure {
             Self::Unreachable
         } else if is_connect {
             Self::NotConnected
-        } else if causes(error).any(is_unprocessed) {
+        } else if causes(error).any(|cause| is_turned_away(cause) || (is_unsent && is_given_up(cause))) {
             Self::Unprocessed
         } else {
             Self::Later
@@ -43,11 +43,21 @@ impl AttemptFailure {
     }
 }
 
-fn is_unprocessed(error: &(dyn Error + 'static)) -> bool {
+#[derive(Debug, thiserror::Error)]
+#[error("no answer within {0:?}")]
+pub(super) struct Silence(pub(super) Duration);
+
+/// Whether a connection of HTTP/2 has not taken the request.
+pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         // h2 passes a GOAWAY only to the streams after the last one that the backend has taken.
         return error.is_remote()
             && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM));
     }
-    error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+    error.is::<HandedBack>()
+}
+
+/// Neither proves by itself that nothing was sent: hyper also cancels a request that h2 has queued, and then sends.
+fn is_given_up(error: &(dyn Error + 'static)) -> bool {
+    error.is::<Silence>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
 }

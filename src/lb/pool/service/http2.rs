@@ -1,26 +1,32 @@
-//! A client of HTTP/2 for one backend, with one connection for all hosts.
+//! A client of HTTP/2 for one backend, whose connections serve all hosts.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::{error::Error, fmt, future::poll_fn, pin::Pin};
+use std::{fmt, panic::AssertUnwindSafe, pin::Pin};
 
 use http::{Request, Response, Uri, Version, header::HOST};
-use hyper::client::conn::http2::{self, SendRequest};
+use hyper::client::conn::http2::Builder;
 use hyper::{body::Incoming, rt};
-use hyper_util::rt::TokioExecutor;
 use tokio::sync::OnceCell;
 use tower_service::Service;
 
+use super::http2_connection::{Adjust, Http2Connection, Http2Executor, NotConnected};
 use super::{BoxError, request_body::RequestBody};
 use crate::util::sync::lock;
 
 /// One attempt to connect, whose result all waiting requests share.
-type Connecting = OnceCell<Result<SendRequest<RequestBody>, NotConnected>>;
+type Connecting = OnceCell<Result<Http2Connection, NotConnected>>;
+
+/// A request's place on a connection. It goes with the response, whose body then keeps it.
+#[derive(Clone)]
+pub(super) struct StreamPlace(Arc<Connecting>);
 
 /// A client of HTTP/2 for the closure of [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
 ///
-/// It sends each request's host as `:authority`, over one connection, and connects again when that ends. hyper-util's `Client`
-/// cannot do that: it would send the backend's address, or else open a connection for each host.
+/// It sends each request's host as `:authority`, over one connection. It opens another when that ends or has no free stream.
+/// hyper-util's `Client` does neither: it sends the backend's address, and lets a request wait behind the open streams.
+///
+/// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may have 64 KiB.
 ///
 /// Make one for each backend. It takes the connectors of hyper-util's `Client`; one with TLS must offer `h2` by ALPN.
 ///
@@ -37,13 +43,38 @@ pub struct Http2Client<C>(Arc<Link<C>>);
 
 struct Link<C> {
     connector: C,
-    latest: Mutex<Arc<Connecting>>,
+    adjust: AssertUnwindSafe<Box<Adjust>>,
+    /// Each further reference to a connection is a `StreamPlace`.
+    connections: Mutex<Vec<Arc<Connecting>>>,
 }
 
 impl<C> Http2Client<C> {
     /// Makes a client that connects at its first request, to that request's backend.
     pub fn new(connector: C) -> Self {
-        Self(Arc::new(Link { connector, latest: Mutex::default() }))
+        Self::with_builder(connector, |_| {})
+    }
+
+    /// Like [`new`](Self::new), but lets `adjust` change hyper's builder for each connection. The builder has a timer and this
+    /// client's defaults already.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// use hyper_util::client::legacy::connect::HttpConnector;
+    ///
+    /// let client = phalanx::lb::Http2Client::with_builder(HttpConnector::new(), |builder| {
+    ///     builder.keep_alive_interval(Duration::from_secs(30)); // gRPC's own servers allow a ping only every five minutes
+    /// });
+    /// ```
+    pub fn with_builder(
+        connector: C,
+        adjust: impl Fn(&mut Builder<Http2Executor>) + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(Link {
+            connector,
+            adjust: AssertUnwindSafe(Box::new(adjust)),
+            connections: Mutex::default(),
+        }))
     }
 }
 
@@ -63,50 +94,65 @@ where
     fn call(&mut self, mut request: Request<RequestBody>) -> Self::Future {
         let link = Arc::clone(&self.0);
         Box::pin(async move {
-            let connecting = link.connecting();
-            let backend = request.uri().clone();
-            let connected = connecting.get_or_init(|| async {
-                connect(link.connector.clone(), backend).await.map_err(|error| NotConnected(error.into()))
-            });
-            let mut sender = connected.await.clone()?;
+            let (place, mut sender) = loop {
+                let (place, ahead) = link.take_place();
+                let connected = place.0.get_or_init(|| {
+                    let opening =
+                        Http2Connection::open(link.connector.clone(), request.uri().clone(), &**link.adjust);
+                    Box::pin(async { opening.await.map_err(|error| NotConnected(error.into())) })
+                });
+                let connection = connected.await.as_ref().map_err(NotConnected::clone)?;
+                if ahead > 0 {
+                    connection.settings().await;
+                }
+                if ahead < connection.streams_max() {
+                    let sender = connection.sender.clone();
+                    break (place, sender);
+                }
+            };
             move_host_to_uri(&mut request)?;
-            let answer = sender.send_request(request).await;
-            if answer.as_ref().is_err_and(is_go_away) {
-                link.give_up(&connecting); // hyper may take it for open until its next request
+            match sender.try_send_request(request).await {
+                Ok(mut response) => {
+                    response.extensions_mut().insert(place);
+                    Ok(response)
+                }
+                Err(error) if error.message().is_some() => Err(HandedBack(error.into_error()).into()),
+                Err(error) => Err(error.into_error().into()),
             }
-            Ok(answer?)
         })
     }
 }
 
 impl<C> Link<C> {
-    /// The connection that is open or being made, or else a new one.
-    fn connecting(&self) -> Arc<Connecting> {
-        let mut latest = lock(&self.latest);
-        if latest.get().is_some_and(|made| made.as_ref().map_or(true, SendRequest::is_closed)) {
-            *latest = Arc::default();
+    /// Takes a place on the first connection that has one, or on a new one. Also returns how many others have a place there.
+    fn take_place(&self) -> (StreamPlace, usize) {
+        let mut connections = lock(&self.connections);
+        connections.retain(|connecting| !has_ended(connecting));
+        let with_room = connections.iter().position(|it| places_taken(it) < places(it));
+        let at = with_room.unwrap_or(connections.len());
+        if with_room.is_none() {
+            connections.push(Arc::default());
         }
-        Arc::clone(&latest)
-    }
-
-    fn give_up(&self, connection: &Arc<Connecting>) {
-        let mut latest = lock(&self.latest);
-        if Arc::ptr_eq(&latest, connection) {
-            *latest = Arc::default();
+        let ahead = places_taken(&connections[at]);
+        let place = StreamPlace(Arc::clone(&connections[at]));
+        if ahead <= places(&place.0) / 2 {
+            connections.retain(|connecting| places_taken(connecting) > 0); // the peak is over
         }
+        (place, ahead)
     }
 }
 
-async fn connect<C>(mut connector: C, backend: Uri) -> Result<SendRequest<RequestBody>, BoxError>
-where
-    C: Service<Uri, Error: Into<BoxError>>,
-    C::Response: rt::Read + rt::Write + Unpin + Send + 'static,
-{
-    poll_fn(|cx| connector.poll_ready(cx)).await.map_err(Into::into)?;
-    let stream = connector.call(backend).await.map_err(Into::into)?;
-    let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
-    tokio::spawn(connection); // it ends with the last sender, and its requests report its errors
-    Ok(sender)
+fn has_ended(connecting: &Connecting) -> bool {
+    connecting.get().is_some_and(|made| made.as_ref().map_or(true, |made| made.sender.is_closed()))
+}
+
+fn places_taken(connecting: &Arc<Connecting>) -> usize {
+    Arc::strong_count(connecting) - 1
+}
+
+/// All requests wait for a connection that is being made. Those beyond its limit then go on to the next.
+fn places(connecting: &Connecting) -> usize {
+    connecting.get().and_then(|made| made.as_ref().ok()).map_or(usize::MAX, Http2Connection::streams_max)
 }
 
 fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> {
@@ -116,10 +162,6 @@ fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> 
     uri.authority = Some(host.as_bytes().try_into()?);
     *request.uri_mut() = Uri::from_parts(uri)?;
     Ok(())
-}
-
-fn is_go_away(error: &hyper::Error) -> bool {
-    error.source().and_then(|source| source.downcast_ref()).is_some_and(h2::Error::is_go_away)
 }
 
 impl<C> Clone for Http2Client<C> {
@@ -134,18 +176,7 @@ impl<C> fmt::Debug for Http2Client<C> {
     }
 }
 
-/// The error of a connection that could not be made, so that no request was sent.
-#[derive(Clone, Debug)]
-pub(super) struct NotConnected(Arc<dyn Error + Send + Sync>);
-
-impl fmt::Display for NotConnected {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no connection could be made")
-    }
-}
-
-impl Error for NotConnected {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&*self.0)
-    }
-}
+/// The error of a request that hyper has handed back, and so has not sent.
+#[derive(Debug, thiserror::Error)]
+#[error("the connection has ended before the request was sent")]
+pub(super) struct HandedBack(#[source] hyper::Error);

@@ -199,7 +199,7 @@ impl<S, In> Exchange<S, In> {
 
     /// Reports a failed attempt. Returns the error unless another attempt may follow.
     fn fail(&mut self, attempt: Unanswered, loan: Arc<Loan<In>>, error: BoxError) -> Result<(), BoxError> {
-        let may_repeat = self.attempts.fail(attempt, AttemptFailure::of(&*error, loan.was_seen()));
+        let may_repeat = self.attempts.fail(attempt, AttemptFailure::of(&*error, loan.was_seen()), &*error);
         if !may_repeat {
             return Err(error);
         }

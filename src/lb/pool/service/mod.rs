@@ -11,6 +11,7 @@ mod call;
 mod client;
 mod failure;
 mod http2;
+mod http2_connection;
 mod layer;
 mod request_body;
 mod spare_head;

@@ -19,7 +19,7 @@ const FRAMES_MAX: usize = 256;
 
 /// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the feature `tower`.
 pub struct RequestBody {
-    /// `None` if the body is empty.
+    /// `None` if the body is empty, and its request may arrive twice.
     recording: Option<Arc<Mutex<Recording>>>,
     attempt: usize,
     /// The kept frames that this attempt has had.
@@ -50,8 +50,11 @@ enum SourceState {
 }
 
 impl Upload {
-    pub(super) fn new(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Self {
-        if body.is_end_stream() {
+    pub(super) fn new(
+        body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+        is_idempotent: bool,
+    ) -> Self {
+        if is_idempotent && body.is_end_stream() {
             return Self(None);
         }
         Self(Some(Arc::new(Mutex::new(Recording {
@@ -69,22 +72,23 @@ impl Upload {
     pub(super) fn begin(&self) -> Option<RequestBody> {
         let mut body = RequestBody { recording: self.0.clone(), attempt: 0, replayed: 0 };
         let Some(recording) = &self.0 else { return Some(body) };
-        let mut recording = lock(recording);
+        let recording = lock(recording);
         if recording.kept.is_none() || recording.source == SourceState::Failed {
             return None;
-        }
-        recording.attempt += 1;
-        recording.was_seen = false;
-        if let Some(replaced) = recording.waiting.take() {
-            replaced.wake();
         }
         body.attempt = recording.attempt;
         Some(body)
     }
 
-    /// Whether the client may have asked for the body's length or data.
-    pub(super) fn was_seen(&self) -> bool {
-        self.0.as_ref().is_none_or(|recording| lock(recording).was_seen)
+    /// Takes the body from the client of a failed attempt. Returns whether that may have asked for its length or data.
+    pub(super) fn end_attempt(&self) -> bool {
+        let Some(recording) = &self.0 else { return true };
+        let mut recording = lock(recording);
+        recording.attempt += 1;
+        if let Some(replaced) = recording.waiting.take() {
+            replaced.wake();
+        }
+        std::mem::take(&mut recording.was_seen)
     }
 
     /// Whether the caller's own body has failed, as when a visitor aborts an upload.
@@ -157,8 +161,9 @@ impl Body for RequestBody {
 
     fn is_end_stream(&self) -> bool {
         let Some(recording) = &self.recording else { return true };
-        let recording = lock(recording);
+        let mut recording = lock(recording);
         let has_ended = recording.source == SourceState::Ended || recording.rest.is_end_stream();
+        recording.was_seen |= has_ended; // a client needs to know no more of an empty body
         has_ended && recording.attempt == self.attempt && recording.kept_from(self.replayed).is_empty()
     }
 

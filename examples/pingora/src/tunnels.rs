@@ -1,0 +1,39 @@
+//! Ends a WebSocket when its backend is drained. Pingora calls no filter while one is quiet, so this wraps the connection.
+
+use std::{pin::Pin, sync::Arc};
+
+use async_trait::async_trait;
+use phalanx::lb::Picked;
+use pingora::{apps::ServerApp, protocols::Stream, server::ShutdownWatch};
+use tokio::sync::mpsc;
+
+tokio::task_local! {
+    static DRAINS: mpsc::Sender<Pin<Box<dyn Future<Output = ()> + Send>>>;
+}
+
+/// Lets a drain of this backend end the current connection. The visitor's script then connects again.
+pub fn end_at_drain(picked: &Picked) {
+    // A stream of HTTP/2 runs in a task of its own, and is never upgraded.
+    _ = DRAINS.try_with(|drains| drains.try_send(Box::pin(picked.draining())));
+}
+
+pub struct Drainable<A>(pub Arc<A>);
+
+#[async_trait]
+impl<A: ServerApp + Send + Sync> ServerApp for Drainable<A> {
+    async fn process_new(self: &Arc<Self>, stream: Stream, shutdown: &ShutdownWatch) -> Option<Stream> {
+        let (sender, mut drains) = mpsc::channel(1);
+        let drained = async {
+            drains.recv().await?.await;
+            Some(())
+        };
+        tokio::select! {
+            reusable = DRAINS.scope(sender, self.0.process_new(stream, shutdown)) => reusable,
+            Some(()) = drained => None,
+        }
+    }
+
+    async fn cleanup(&self) {
+        self.0.cleanup().await;
+    }
+}

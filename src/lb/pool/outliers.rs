@@ -1,0 +1,65 @@
+//! Decides which failing backends a pool sets aside. Errors that a request can provoke set aside at most half of it.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use super::{slot::Slot, weighted::Weighted};
+use crate::lb::error_streak::{Streak, revision};
+
+/// A count of a pool's failing backends. A pick that needs it renews it after a change, and other picks use the old one meanwhile.
+#[derive(Default)]
+pub(super) struct Outliers {
+    revision: AtomicU64,
+    /// Failing backends from this rank on stay in use; 0 if none does.
+    first_kept: AtomicU64,
+    /// The weight of the backends that are set aside in this node's zone.
+    near_weight: AtomicU64,
+    counting: Mutex<()>,
+}
+
+/// A snapshot is copied in order to change it, so the copy counts again.
+impl Clone for Outliers {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl Outliers {
+    pub(super) fn renew(&self, all: &Weighted, near: &Weighted) {
+        let revision = revision();
+        if self.revision.load(Relaxed) == revision {
+            return;
+        }
+        let Ok(_counting) = self.counting.try_lock() else { return };
+        self.first_kept.store(first_kept(all).unwrap_or(0), Relaxed);
+        let set_aside = near.slots().filter(|slot| self.is_set_aside(slot, None));
+        self.near_weight.store(set_aside.map(|slot| slot.weight).sum(), Relaxed);
+        self.revision.store(revision, Relaxed);
+    }
+
+    pub(super) fn is_set_aside(&self, slot: &Slot, key: Option<u64>) -> bool {
+        let streak = &slot.count.streak;
+        let first_kept = self.first_kept.load(Relaxed);
+        streak.is_failing_for(key) && (first_kept == 0 || streak.rank() < first_kept)
+    }
+
+    pub(super) fn near_weight(&self) -> u64 {
+        self.near_weight.load(Relaxed)
+    }
+}
+
+/// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If all fail, none is an outlier.
+fn first_kept(all: &Weighted) -> Option<u64> {
+    let streaks = || all.slots().map(|slot| &slot.count.streak);
+    let ranks = || streaks().filter(|it| it.is_failing_for(None) && it.rank() > 0).map(Streak::rank);
+    let working = streaks().filter(|streak| !streak.is_failing_for(None)).count();
+    if ranks().count() <= working {
+        return None;
+    }
+    if working == 0 {
+        return ranks().min();
+    }
+    let mut ranks: Vec<_> = ranks().collect();
+    ranks.sort_unstable();
+    ranks.get(working.midpoint(ranks.len())).copied()
+}

@@ -1,0 +1,126 @@
+//! One connection of HTTP/2: how it is made and driven, and how many streams it takes.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::{error::Error, fmt, future::poll_fn, pin::Pin};
+
+use http::Uri;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper::rt;
+use hyper_util::rt::TokioTimer;
+use tokio::sync::watch;
+use tower_service::Service;
+
+use super::{BoxError, request_body::RequestBody};
+use crate::util::sync::lock;
+
+/// The largest window (RFC 9113, 6.9.1). With a smaller one, a few paused downloads would stop all other responses.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+/// So many of hyper's stream windows, of 2 MiB, fit into the connection's.
+const STREAMS_MAX: usize = 1_000;
+/// The limit that h2 reports until the backend's settings arrive. No backend is likely to choose it.
+const STREAMS_UNKNOWN: usize = 1_234_567_891;
+/// The limit of a response's headers, near Envoy's 60 KiB. hyper's 16 KiB are too few for large cookies.
+const HEADERS_LEN_MAX: u32 = 64 * 1024;
+
+pub(super) type Adjust = dyn Fn(&mut Builder<Http2Executor>) + Send + Sync;
+type SocketTask = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+pub(super) struct Http2Connection {
+    pub(super) sender: SendRequest<RequestBody>,
+    streams_max: watch::Receiver<usize>,
+}
+
+impl Http2Connection {
+    pub(super) async fn open<C>(mut connector: C, backend: Uri, adjust: &Adjust) -> Result<Self, BoxError>
+    where
+        C: Service<Uri, Error: Into<BoxError>>,
+        C::Response: rt::Read + rt::Write + Unpin + Send + 'static,
+    {
+        poll_fn(|cx| connector.poll_ready(cx)).await.map_err(Into::into)?;
+        let stream = connector.call(backend).await.map_err(Into::into)?;
+        let executor = Http2Executor::default();
+        let mut builder = Builder::new(executor.clone());
+        builder.timer(TokioTimer::new());
+        builder.initial_connection_window_size(CONNECTION_WINDOW);
+        builder.initial_max_send_streams(STREAMS_UNKNOWN);
+        builder.max_header_list_size(HEADERS_LEN_MAX);
+        adjust(&mut builder);
+        let (sender, mut dispatcher) = builder.handshake(stream).await?;
+
+        let (limit, streams_max) = watch::channel(STREAMS_UNKNOWN);
+        let dispatcher = poll_fn(move |cx| {
+            let now = dispatcher.current_max_send_streams();
+            limit.send_if_modified(|limit| std::mem::replace(limit, now) != now);
+            Pin::new(&mut dispatcher).poll(cx)
+        });
+        let socket = executor.take_socket_task();
+        // It ends after the last sender and the last stream. Its requests report its errors.
+        tokio::spawn(async move { tokio::join!(biased; socket, dispatcher) });
+        Ok(Self { sender, streams_max })
+    }
+
+    pub(super) fn streams_max(&self) -> usize {
+        (*self.streams_max.borrow()).clamp(1, STREAMS_MAX)
+    }
+
+    /// Waits until the backend has told its limit of streams, or the connection has ended.
+    pub(super) async fn settings(&self) {
+        if *self.streams_max.borrow() == STREAMS_UNKNOWN {
+            let _ = self.streams_max.clone().wait_for(|limit| *limit != STREAMS_UNKNOWN).await;
+        }
+    }
+}
+
+/// Spawns hyper's tasks, except the one that the handshake makes for the socket.
+///
+/// That one shares a task with hyper's dispatcher of requests. Otherwise a GOAWAY could arrive in the middle of a dispatch,
+/// and hyper would report a request as refused that h2 still sends.
+#[derive(Clone, Default)]
+#[expect(unnameable_types, reason = "a program meets it only as the parameter of hyper's builder")]
+pub struct Http2Executor(Arc<HeldTask>);
+
+#[derive(Default)]
+struct HeldTask {
+    task: Mutex<Option<SocketTask>>,
+    is_past: AtomicBool,
+}
+
+impl Http2Executor {
+    fn take_socket_task(&self) -> SocketTask {
+        self.0.is_past.store(true, Relaxed);
+        lock(&self.0.task).take().unwrap_or_else(|| Box::pin(async {}))
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> rt::Executor<F> for Http2Executor {
+    fn execute(&self, task: F) {
+        if self.0.is_past.swap(true, Relaxed) {
+            tokio::spawn(task);
+        } else {
+            *lock(&self.0.task) = Some(Box::pin(task));
+        }
+    }
+}
+
+impl fmt::Debug for Http2Executor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Http2Executor").finish_non_exhaustive()
+    }
+}
+
+/// The error of a connection that could not be made, so that no request was sent.
+#[derive(Clone, Debug)]
+pub(super) struct NotConnected(pub(super) Arc<dyn Error + Send + Sync>);
+
+impl fmt::Display for NotConnected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("no connection could be made")
+    }
+}
+
+impl Error for NotConnected {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&*self.0)
+    }
+}
