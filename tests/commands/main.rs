@@ -25,6 +25,7 @@ mod mistakes;
 mod network;
 mod orders;
 mod outage;
+mod pipelining;
 mod slow;
 #[path = "../support/mod.rs"]
 mod support;

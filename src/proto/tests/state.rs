@@ -167,6 +167,21 @@ fn an_overloaded_writer_is_refused_but_urgent_writes_pass() {
 }
 
 #[test]
+fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
+    let (mut a, mut b) = pair();
+    a.sync_state.set_synced();
+    put(&mut a, &StateType::DRAIN, "x", 1, 10);
+    a.confirm(&StateType::DRAIN, "x", Duration::from_secs(1), 7, at(10));
+    for (_, bytes) in sent(&drain(&mut a)).into_iter().rev() {
+        b.handle_message(&id("a"), &bytes, at(10));
+    }
+    pass(&mut b, &mut a, 10);
+    let is_complete =
+        |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.confirmed.len() == 2);
+    assert!(drain(&mut a).iter().any(is_complete));
+}
+
+#[test]
 fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
     let (mut a, mut b) = pair();
     a.sync_state.set_synced();
