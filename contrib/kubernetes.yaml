@@ -28,6 +28,7 @@ data:
   haproxy.cfg: |
     global
         maxconn 4000
+        hard-stop-after 15s  # HAProxy must end within the pod's grace period, or the node is lost
         stats socket /run/haproxy/admin.sock mode 660 level admin
         server-state-file /run/haproxy/haproxy.state
     defaults
@@ -65,6 +66,7 @@ spec:
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch # or a persistent volume would open the key to the group
         seccompProfile: { type: RuntimeDefault }
         runAsUser: 10001
         runAsGroup: 10001
@@ -88,16 +90,6 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 6
             failureThreshold: 60
-          lifecycle:
-            # Drains would wait for an agent that leaves before it has reported the end of its HAProxy.
-            preStop:
-              exec:
-                command:
-                  - sh
-                  - -c
-                  - |
-                    read -r node address </run/phalanx/ready || exit 0
-                    until phalanx balancers | grep -q "^$node/haproxy  *stopped"; do sleep 1; done
           resources:
             requests: { cpu: 50m, memory: 64Mi }
           securityContext:

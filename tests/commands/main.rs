@@ -26,6 +26,7 @@ mod network;
 mod orders;
 mod outage;
 mod pipelining;
+mod scripts;
 mod slow;
 #[path = "../support/mod.rs"]
 mod support;

@@ -101,7 +101,8 @@ def start_container(pod: Host, spec: Any, container: Any) -> None:
 
 def stop_pod(pod: Host, spec: Any) -> None:
     for container in spec["containers"] + spec["initContainers"]:
-        run_in(pod, spec, container, container["lifecycle"]["preStop"]["exec"]["command"])
+        if "lifecycle" in container:
+            run_in(pod, spec, container, container["lifecycle"]["preStop"]["exec"]["command"])
         pod.sh(f"systemctl stop container-{container['name']}")
 
 

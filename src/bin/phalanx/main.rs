@@ -107,6 +107,11 @@ fn run_agent_command(
 
     match command {
         AgentCommand::Ask(ask) => client::run(&ask, name, socket, json),
+        AgentCommand::Agent(_) if std::process::id() == 1 => agent::init::run_as_init().map_err(|error| {
+            Failure::new(format!(
+                "process 1 cannot start the agent: {error}; give the container an init process"
+            ))
+        }),
         AgentCommand::Agent(options) => {
             enrol::if_unconfigured(options.token_file.as_deref(), &options.config)?;
             Ok(match agent::run(&options, socket) {

@@ -35,12 +35,22 @@ pub(crate) struct Report {
     /// The only text for standard output, if any. The lines then go to standard error.
     product: Option<String>,
     is_no: bool,
+    /// A script would take any text on standard output for a value.
+    has_no_output: bool,
 }
 
 impl Report {
     pub(crate) fn new(done: impl Into<String>) -> Self {
         let lines = vec![done.into()];
-        Self { lines, next: Vec::new(), fields: Map::new(), warning: None, product: None, is_no: false }
+        Self {
+            lines,
+            next: Vec::new(),
+            fields: Map::new(),
+            warning: None,
+            product: None,
+            is_no: false,
+            has_no_output: false,
+        }
     }
 
     pub(crate) fn line(mut self, line: impl Into<String>) -> Self {
@@ -73,9 +83,9 @@ impl Report {
         self
     }
 
-    /// Sets a warning. It goes to standard error, so that scripts read the same output with and without it.
+    /// Sets a warning, unless there is one. It goes to standard error, so that scripts read the same output with and without it.
     pub(crate) fn warning(mut self, warning: Option<String>) -> Self {
-        self.warning = warning;
+        self.warning = self.warning.or(warning);
         self
     }
 
@@ -86,6 +96,24 @@ impl Report {
     /// Sets the command's product, so that redirecting the output yields a file with nothing else.
     pub(crate) fn product(mut self, product: String) -> Self {
         self.product = Some(product);
+        self
+    }
+
+    /// Sends the lines to standard error.
+    #[cfg(feature = "agent")]
+    pub(crate) fn without_output(mut self) -> Self {
+        self.has_no_output = true;
+        self
+    }
+
+    /// Gives the suggested commands the `--socket` that this one had, before any remark.
+    #[cfg(feature = "agent")]
+    pub(crate) fn next_at(mut self, socket: Option<&Path>) -> Self {
+        let Some(socket) = socket else { return self };
+        for next in self.next.iter_mut().filter(|next| next.starts_with("phalanx ")) {
+            let remark = ["   (", ", or connect", ", and connect"].iter().find_map(|start| next.rfind(start));
+            next.insert_str(remark.unwrap_or(next.len()), &format!(" --socket {}", shell(socket)));
+        }
         self
     }
 
@@ -125,6 +153,10 @@ impl Report {
         }
         let text = match self.product.take() {
             _ if json => self.into_json(command).to_string(),
+            None if self.has_no_output => {
+                let _ = writeln!(io::stderr(), "{}", self.into_text()); // the exit code is what counts
+                return ExitCode::from(code);
+            }
             None => self.into_text(),
             Some(product) => {
                 let _ = writeln!(io::stderr(), "{}", self.into_text()); // the product is what counts

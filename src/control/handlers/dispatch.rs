@@ -181,6 +181,7 @@ fn info(service: &Service) -> NodeDescription {
     let shared = &service.shared;
     let me = cluster.local_node();
     let stats = cluster.stats();
+    let has_state = cluster.is_synced() || service.fleet().is_ok_and(crate::lb::Fleet::is_synced);
     NodeDescription {
         node_id: me.node_id.as_str().into(),
         cluster: service.cluster_name(),
@@ -190,6 +191,7 @@ fn info(service: &Service) -> NodeDescription {
         tags: me.tags,
         view: plain(&cluster.view()),
         synced: cluster.is_synced(),
+        lacks_state: (cluster.is_running() && !has_state).then_some(true),
         alive: stats.membership.alive_count,
         records: stats.gossip.counters.records_held,
         started: moment(me.join_time),

@@ -163,7 +163,7 @@ async fn wait(
         let key = &given.targets[at].key;
         tokio::select! {
             biased;
-            () = service.stopped() => return Err(format!("the agent is ending; {key} stays drained").into()),
+            () = service.stopped() => return Err(format!("the agent is ending; the drain of {key} stands, but is not complete").into()),
             () = &mut limit => is_over = true,
             _ = ticks.tick() => {
                 if client.is_gone().await {

@@ -76,6 +76,9 @@ pub struct NodeDescription {
     /// A [`ClusterView`](crate::ClusterView) with a readable time.
     pub view: Value,
     pub synced: bool,
+    /// Present while the node has neither its cluster's state nor a saved one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacks_state: Option<bool>,
     pub alive: usize,
     pub records: u64,
     pub started: String,

@@ -71,6 +71,7 @@ struct Reported {
     unsaved: Vec<String>,
     /// The nodes at which no backend of a pool takes requests, by pool.
     empty_at: BTreeMap<String, BTreeSet<NodeId>>,
+    is_every_balancer_stopped: bool,
 }
 
 /// The ways in which this node and its balancers do not follow the fleet.
@@ -142,6 +143,9 @@ impl Seen {
         }
         self.unused_pools.retain(|pool| records.lack(pool));
         self.balancers = balancers::rows(&records);
+        let has_program = records.current().any(|(_, it)| it.has_balancer && it.balancers.is_empty());
+        self.reported.is_every_balancer_stopped =
+            !has_program && self.balancers.iter().all(|row| row.condition == BalancerCondition::Stopped);
         self.local.empty_pools.extend(records.empty_pools().cloned());
         if !has_no_verdict {
             self.local.empty_pools.extend(fleet.empty_pools());
@@ -288,8 +292,10 @@ impl Seen {
             let names = listed(rows.iter().map(|row| format!("{}/{}", row.node_id, row.balancer)));
             // A cause may go on with its remedy, and a semicolon separates the parts of the summary.
             let why = shown::beginning(rows[0].why.split("; ").next().unwrap_or_default(), CAUSE_MAX);
+            let is_outage =
+                condition == BalancerCondition::Stopped && self.reported.is_every_balancer_stopped;
             line.add(
-                rows[0].level,
+                if is_outage { Level::Bad } else { rows[0].level },
                 format!("{} {condition}: {names} ({why})", plural(rows.len(), "balancer")),
             );
         }

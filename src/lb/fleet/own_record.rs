@@ -123,7 +123,8 @@ impl Fleet {
     }
 
     /// Writes this node's record, unless it is up to date. A failed write is repeated with the next call.
-    pub(crate) fn share_record(&self, cluster: &Cluster) {
+    #[doc(hidden)]
+    pub fn share_record(&self, cluster: &Cluster) {
         let of = BuiltIn::Balancers.state_type();
         let mut own = self.record(cluster);
         let stored = cluster.get(&of, KEY);

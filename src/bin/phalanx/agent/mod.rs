@@ -5,6 +5,7 @@ mod checks;
 pub(crate) mod clock;
 mod doctor;
 mod http_client;
+pub(crate) mod init;
 mod issuer;
 mod limits;
 mod log;
@@ -196,6 +197,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let service =
         Service { cluster: cluster.clone(), fleet: fleet.clone(), control: serving.service().clone(), ended };
     let mut services = JoinSet::new();
+    let last_look = balancers.last_look();
     services.spawn(boxed(checks::run(fleet, names, settings.checks.clone(), service.ended.clone())));
     services.spawn(boxed(balancers.run()));
     if let Some(stick_tables) = stick_tables {
@@ -229,6 +231,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     if let Ok(Some(mut tasks)) = limiting {
         tasks.shutdown().await; // first, because a node that has left owns no share
     }
+    last_look.await;
     let stopped = cluster.stop().await.map_err(|error| error.to_string());
     drop(ordered);
     let result = match outcome {

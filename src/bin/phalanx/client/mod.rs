@@ -5,6 +5,7 @@ mod backends;
 mod balancers;
 mod confirm;
 mod connection;
+mod empty_answers;
 mod event_line;
 mod limits;
 pub(crate) mod list_file;
@@ -77,7 +78,10 @@ async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Re
         (Ask::Apply(options), _) => return Ok(apply::apply(options, socket).await?.print(name, json)),
         (Ask::Roll(options), _) => return Ok(roll::roll(options, socket, json).await?.print(name, json)),
         (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
-        (_, None) => return Ok(one_shot::once(ask, socket, json).await?.print(name, json)),
+        (_, None) => {
+            let report = one_shot::once(ask, socket.clone(), json).await?;
+            return Ok(report.next_at(socket.as_deref()).print(name, json));
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

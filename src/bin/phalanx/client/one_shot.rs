@@ -12,6 +12,7 @@ use crate::{
     client::{
         apply, backends, balancers, confirm,
         connection::{Agent, typed, typed_items},
+        empty_answers,
         event_line::dated,
         limits,
         options::{Ask, BackendsCommand, DEFAULT_WAIT, Floor, Which},
@@ -53,13 +54,14 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         let answer = agent.follow(&request, |item| orders::show_progress(item, json)).await?;
         return report(ask, Vec::new(), answer, None, json);
     }
-    let (items, answer) = agent.ask(&request).await?;
+    let warning = if json { None } else { lacking_json_flag(&mut agent, &request).await };
+    let (items, answer) = empty_answers::ask(&mut agent, &request).await?;
     if let Ask::Undrain { wait, .. } = ask
         && let Some(limit) = waited(*wait, None)
     {
         return undrain_wait::wait(&mut agent, &typed(answer)?, limit).await;
     }
-    let report = report(ask, items, answer, None, json)?;
+    let report = report(ask, items, answer, None, json)?.warning(warning);
     if let Ask::Explain { node } | Ask::Roles { adopt_from: Some(node), .. } = ask
         && report.is_no()
     {
@@ -70,6 +72,19 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
     snapshot.backends.retain(|row| backends::matches(row, filter));
     snapshot.balancers.retain(|row| balancers::matches(row, filter));
     Ok(report.fields(&snapshot))
+}
+
+/// Warns if `set` is about to replace an object or a list by a text that looks like one.
+async fn lacking_json_flag(agent: &mut Agent, request: &Request) -> Option<String> {
+    let Request::Set { state_type, key, value: Value::String(text), .. } = request else { return None };
+    if !text.trim_start().starts_with(['{', '[']) {
+        return None;
+    }
+    let get = Request::Get { state_type: state_type.clone(), key: Some(key.clone()), limit: 1 };
+    let (records, _) = agent.ask(&get).await.ok()?;
+    let old = &records.first()?["value"];
+    let warning = "the value is now a text, which readers of the old value may not understand; to store JSON, add --json";
+    (old.is_object() || old.is_array()).then(|| warning.into())
 }
 
 pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {

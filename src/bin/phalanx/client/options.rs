@@ -199,7 +199,7 @@ Examples:
         #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
         wait: Option<Option<std::time::Duration>>,
     },
-    /// Deploy to one backend after the other, without losing a request
+    /// Deploy to one backend after the other, each while it is drained
     ///
     /// For each backend, the roll waits until enough others work (--min-ready), drains it, and runs --run. Once --ready
     /// passes, the roll undrains the backend, and checks that --ready keeps passing under traffic.

@@ -26,7 +26,7 @@ pub(super) fn types(all: &[TypeRow]) -> Report {
 pub(super) fn keys(state_type: &str, keys: Vec<String>, end: &ScanEnd) -> Report {
     let heading = amount(keys.len(), "key", state_type, end);
     let report = Report::new(heading).lines(keys.iter().map(|key| clean(key)));
-    report.field("keys", keys).field("more", end.more)
+    report.field("keys", keys).field("more", end.more).warning(cut_short(end))
 }
 
 /// Prints a single shared record as its bare value, for scripts, and anything else as a table.
@@ -39,12 +39,18 @@ pub(super) fn list(
 ) -> Report {
     let heading = amount(records.len(), "record", state_type, end);
     let report = match (key, records) {
-        (Some(key), []) => Report::new(clean(&format!("{state_type}/{key}: there is no such record"))).no(),
+        (Some(key), []) => {
+            Report::new(clean(&format!("{state_type}/{key}: there is no such record"))).without_output().no()
+        }
         (Some(_), [record]) if !end.per_node => Report::new(bare(&record.value)),
         _ if json || records.is_empty() => Report::new(heading),
         _ => Report::new(heading).lines(table(&["KEY", "VALUE", "BY", "AGE"], records.iter().map(row))),
     };
-    report.field("records", json!(records)).field("more", end.more)
+    report.field("records", json!(records)).field("more", end.more).warning(cut_short(end))
+}
+
+fn cut_short(end: &ScanEnd) -> Option<String> {
+    end.more.then(|| format!("the list ends after {}; raise --limit to get the rest", end.count))
 }
 
 /// A value on its own. The control characters of a text are replaced only on a terminal.

@@ -14,6 +14,7 @@ mod old_workers;
 mod pools;
 mod recipes;
 mod rolling;
+mod shutdown;
 mod starting;
 mod templates;
 

@@ -45,14 +45,19 @@ pub(super) fn polling_pause(backends: usize) -> Duration {
 
 pub(super) struct Bridge {
     pub(super) node: LocalNode,
-    pub(super) balancer: Balancer,
+    pub(super) name: String,
+    /// `None` for a template that feeds no balancer. The fleet hears nothing of that.
+    balancer: Option<Balancer>,
     pub(super) scopes: Scopes,
     pub(super) witness: Witness,
     /// The file in which the witness's ledger outlives the agent, and its contents.
     ledger_file: Option<(PathBuf, Vec<u8>)>,
     inbox: Arc<ChangeInbox>,
     desired: DesiredState,
-    queries: LoadQueries,
+    queries: Option<LoadQueries>,
+    leaving: Option<tokio::sync::watch::Receiver<()>>,
+    /// The node is leaving, so the others will keep the next report.
+    pub(super) is_last_look: bool,
     /// The queries that the driver has not taken yet.
     asked: Vec<LoadQuery>,
     continuity: Option<Continuity>,
@@ -81,7 +86,15 @@ pub(super) type OwnPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
 impl Bridge {
     /// Registers a balancer whose state outlives the agent in `file`.
     pub(super) fn new(node: &LocalNode, name: &str, file: Option<&Path>) -> Self {
-        let balancer = node.fleet.balancer(name);
+        Self::with(node, Some(node.fleet.balancer(name)), name, file)
+    }
+
+    pub(super) fn with(
+        node: &LocalNode,
+        balancer: Option<Balancer>,
+        name: &str,
+        file: Option<&Path>,
+    ) -> Self {
         let inbox = Arc::default();
         lock(&node.inboxes).push(Arc::clone(&inbox));
         let file = if node.fleet.is_observing() { None } else { file };
@@ -91,7 +104,10 @@ impl Bridge {
         witness.ledger = AddressLedger::restored(&saved);
         let bridge = Self {
             node: node.clone(),
-            queries: balancer.load_queries(),
+            name: balancer.as_ref().map_or(name, Balancer::name).into(),
+            queries: balancer.as_ref().map(Balancer::load_queries),
+            leaving: Some(node.leaving.subscribe()),
+            is_last_look: false,
             balancer,
             scopes: Scopes::default(),
             witness,
@@ -123,7 +139,7 @@ impl Bridge {
         view.follows_only_list = self.follows_only_list;
         view.pools = pools;
         view.servers = servers;
-        self.balancer.report_all(view);
+        self.tell_fleet(|balancer| balancer.report_all(view));
         self.report_unsteered();
     }
 
@@ -216,12 +232,18 @@ impl Bridge {
         }
     }
 
+    fn tell_fleet(&self, tell: impl FnOnce(&Balancer)) {
+        if let Some(balancer) = &self.balancer {
+            tell(balancer);
+        }
+    }
+
     fn send_pools(&self) {
         let mut pools = self.pools.clone();
         for (pool, name) in self.scopes.obeyed.iter().cloned() {
             pools.entry(pool).or_default().insert(name, PoolMember::Ordered);
         }
-        self.balancer.report_pools(pools);
+        self.tell_fleet(|balancer| balancer.report_pools(pools));
     }
 
     /// Counts a server for its backend, and for each of its scopes that has an order.
@@ -244,6 +266,7 @@ impl Bridge {
 
     /// The time after the last report at which a drain wants the next; `None` if no drain waits for this balancer.
     pub(super) fn awaited_after(&self) -> Option<Duration> {
+        self.balancer.as_ref()?;
         if self.desired.draining.values().any(|order| !self.reported_orders.contains(order)) {
             return Some(Duration::ZERO);
         }
@@ -292,9 +315,9 @@ impl Bridge {
         self.usable_pools.clone_from(&view.pools);
         // An observer's findings would steer the balancers of other nodes.
         if !self.is_observing() {
-            self.node.findings.report(&self.node.fleet, self.balancer.name(), findings);
+            self.node.findings.report(&self.node.fleet, &self.name, findings);
         }
-        self.balancer.report_all(view);
+        self.tell_fleet(|balancer| balancer.report_all(view));
         self.save_ledger();
         self.took = Some(self.known_at.elapsed());
     }
@@ -360,7 +383,7 @@ impl Bridge {
 
     /// Reports that nothing can be said of the balancer's backends. Their drains wait.
     pub(super) fn report_silence(&self, condition: BalancerCondition, why: impl Into<String>) {
-        self.balancer.report_silence(BalancerStatus::new(condition, why));
+        self.tell_fleet(|balancer| balancer.report_silence(BalancerStatus::new(condition, why)));
     }
 
     /// Reports that the agent does not know the desired state.
@@ -380,7 +403,7 @@ impl Bridge {
         if fault == self.logged {
             return;
         }
-        let balancer = self.balancer.name();
+        let balancer = self.name.as_str();
         if let Some(fault) = &fault {
             tracing::warn!(
                 balancer,
@@ -400,12 +423,19 @@ impl Bridge {
 
     /// Waits for a change in the fleet, a query, or the end of the pause. Returns `false` when the agent stops.
     pub(super) async fn wait(&mut self, pause: Duration) -> bool {
+        if self.is_last_look {
+            self.leaving = None;
+        }
         let mut pause = std::pin::pin!(tokio::time::sleep(pause));
         loop {
             tokio::select! {
                 biased;
                 _ = self.node.ended.wait_for(|ended| *ended) => return false, // also if the sender was dropped
-                Some(query) = self.queries.recv() => {
+                Some(()) = async { self.leaving.as_mut()?.changed().await.ok() } => {
+                    self.is_last_look = true;
+                    break;
+                }
+                Some(query) = async { self.queries.as_mut()?.recv().await } => {
                     self.asked.push(query);
                     break;
                 }

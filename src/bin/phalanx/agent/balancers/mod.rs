@@ -134,8 +134,12 @@ pub(super) struct BalancerSetup<'a> {
     pub(super) memory_file: &'a Path,
 }
 
+/// The time for the drivers' last look. A pod's sidecar may have only two seconds in all.
+const LAST_LOOK_MAX: std::time::Duration = std::time::Duration::from_secs(1);
+
 /// The local balancers. Registered before the node starts, so that no drain completes without them.
 pub(super) struct Balancers {
+    node: LocalNode,
     drivers: Vec<DriverThread>,
     following: [Subscription; 2],
 }
@@ -159,6 +163,7 @@ impl Balancers {
             inboxes: Arc::default(),
             health_changes: Arc::default(),
             resolved: names.changes(),
+            leaving: watch::Sender::default(),
             ended: ended.clone(),
         };
         let inboxes = Arc::clone(&node.inboxes);
@@ -173,7 +178,7 @@ impl Balancers {
                 health_changes.fetch_add(1, SeqCst);
             }),
         ];
-        let mut all = Self { drivers: Vec::new(), following };
+        let mut all = Self { node: node.clone(), drivers: Vec::new(), following };
         for (number, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
             let notes = match &settings.state_file {
@@ -189,11 +194,22 @@ impl Balancers {
             all.drivers.push(driver);
         }
         for settings in settings.template.iter().cloned() {
-            let bridge = Bridge::new(&node, &settings.name, Some(&settings.target));
+            let balancer = settings.balancer.then(|| fleet.balancer(&settings.name));
+            let bridge = Bridge::with(&node, balancer, &settings.name, Some(&settings.target));
             let new = ready(template::Program::new(bridge, settings));
             all.drivers.push(DriverThread::prepare(new, template::Program::run).await);
         }
         all
+    }
+
+    /// Returns a future that lets each driver report once more. A node that leaves is lost unless its balancers have stopped.
+    pub(super) fn last_look(&self) -> impl Future<Output = ()> + use<> {
+        let LocalNode { cluster, fleet, leaving, .. } = self.node.clone();
+        async move {
+            leaving.send_replace(());
+            let _ = tokio::time::timeout(LAST_LOOK_MAX, leaving.closed()).await; // a busy driver's last report stands
+            fleet.share_record(&cluster);
+        }
     }
 
     /// Drives the balancers until the agent stops. They then keep their orders, and lose the fleet's verdicts.

@@ -1,6 +1,11 @@
 //! Identifies processes through Linux's `/proc`, whatever they are called.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
 
 /// The positions in `/proc/ID/stat`, counted after the name, which may hold anything.
 const STATE: usize = 0;
@@ -88,6 +93,24 @@ impl HostProcess {
     /// The control group of a process that has ids of its own. Unlike its namespaces, any user can read that.
     pub(super) fn container(self) -> Option<String> {
         (self.own_id() != self.id).then(|| fs::read_to_string(self.path("cgroup")).unwrap_or_default())
+    }
+
+    /// Whether a file's mode lets the process read it.
+    pub(super) fn may_read(self, file: &Path) -> Option<bool> {
+        let file = fs::metadata(file).ok()?;
+        let status = fs::read_to_string(self.path("status")).ok()?;
+        let has = |field: &str, id: u32| {
+            let ids = status.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default();
+            ids.split_whitespace().any(|own| own.parse() == Ok(id))
+        };
+        let right = if has("Uid:", file.uid()) {
+            0o400
+        } else if has("Gid:", file.gid()) || has("Groups:", file.gid()) {
+            0o040
+        } else {
+            0o004
+        };
+        Some(has("Uid:", 0) || file.mode() & right != 0)
     }
 
     pub(super) fn is_alive(self) -> bool {

@@ -25,5 +25,7 @@ pub(super) struct LocalNode {
     /// Counts the changes of the health table. A change of a service that is no backend reaches no inbox.
     pub(super) health_changes: Arc<AtomicU64>,
     pub(super) resolved: watch::Receiver<()>,
+    /// Asks the drivers for their last look. Each drops its receiver once it has reported.
+    pub(super) leaving: watch::Sender<()>,
     pub(super) ended: watch::Receiver<bool>,
 }

@@ -61,6 +61,18 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         {
             warnings.push(mounts::remedy(file));
         }
+        // A worker may have dropped its rights. Its master keeps those with which the next one reads the file.
+        let master =
+            worker.and_then(|worker| worker.parent().filter(|parent| parent.name() == worker.name()));
+        if let Some((master, file)) = master.zip(settings.state_file.as_deref())
+            && master.may_read(file) == Some(false)
+        {
+            warnings.push(format!(
+                "the mode of the state file {} keeps HAProxy's user out, {FORGETS}; run `chmod a+r` on it, and give \
+                 the agent the umask 022",
+                file.display()
+            ));
+        }
         let mut config = ConfigFiles::default();
         config.locate(settings.config.as_deref(), worker);
         warnings.extend(unmet(settings, &report, &config));

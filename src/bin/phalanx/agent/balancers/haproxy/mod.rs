@@ -400,8 +400,12 @@ impl HaProxy {
         let is_planned = std::mem::take(&mut self.is_settled);
         let saved = if is_planned { self.save() } else { Ok(()) };
         // The search for a process that is starting is repeated only for a drain.
-        if !self.is_stopped || self.bridge.awaited_after().is_some() {
+        if !self.is_stopped || self.bridge.is_last_look || self.bridge.awaited_after().is_some() {
             self.is_stopped = self.processes.are_gone();
+        }
+        if self.bridge.is_last_look && self.has_never_started() {
+            self.bridge.report_stopped(STOPPED);
+            return;
         }
         if !self.is_stopped {
             self.on_unreachable(error);
@@ -414,6 +418,15 @@ impl HaProxy {
             Err(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
         }
         self.bridge.log(Some(STOPPED.into()));
+    }
+
+    /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. One socket alone may be misspelt.
+    fn has_never_started(&self) -> bool {
+        let Some(master) = &self.settings.master else { return false };
+        let lacks_sockets =
+            [master, &self.settings.socket].iter().all(|it| matches!(it.try_exists(), Ok(false)));
+        let processes = || super::process::HostProcess::named(|name| name.starts_with("haproxy"));
+        lacks_sockets && self.last.rows.is_empty() && processes().is_empty()
     }
 
     fn on_unreachable(&mut self, fault: impl Display) {

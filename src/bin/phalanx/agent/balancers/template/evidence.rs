@@ -21,6 +21,12 @@ impl Program {
         }
         let at = clock::now();
         let census = self.finder.take_census();
+        if self.finder.has_run
+            && let Some(contents) = self.missed_reload.take()
+        {
+            self.load.fail(&contents, "nginx was starting during the last reload".into(), at);
+            self.load.set_file(None);
+        }
         let evidence = self.evidence(&census.current).await;
         self.load.look(evidence, at);
         self.end_reload();
@@ -112,7 +118,7 @@ impl Program {
     fn report_absence(&mut self, lag: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
         if self.finder.doubt == Some(SearchDoubt::Ambiguous) {
-            let why = "several nginx run whose configurations the agent cannot read; set `pid-file`";
+            let why = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
         } else if !self.finder.has_run {
             let why = format!(
@@ -137,7 +143,9 @@ impl Program {
             Gate::Unknown(lack)
         } else if self.trials.ignores(name) {
             Gate::Unknown(
-                "the template has it in the file whether it is drained or not; let it test `.down`".into(),
+                "the template has it in the file whether it is drained or not; let it test `.down`, \
+                 or set `balancer = false` if no balancer reads the file"
+                    .into(),
             )
         } else if self.load.is_live(name) {
             lag.cloned().map_or(Gate::Open(None), Gate::Unknown)

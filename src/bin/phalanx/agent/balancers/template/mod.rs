@@ -69,6 +69,8 @@ pub(super) struct Program {
     finder: Finder,
     /// The earliest start of the next reload.
     next_reload: Instant,
+    /// The contents of a reload that met nginx in its first start. It is repeated once nginx runs.
+    missed_reload: Option<String>,
 }
 
 impl Program {
@@ -87,6 +89,7 @@ impl Program {
             is_written: false,
             load: FileLoad::default(),
             next_reload: clock::now(),
+            missed_reload: None,
         };
         program.bridge.follow_only_list(program.source.pools());
         program.report_pool();
@@ -144,14 +147,15 @@ impl Program {
             || self.load.is_under_way()
             || self.bridge.awaited_after().is_some_and(|after| age >= after)
             || (self.finder.is_missing() && (self.finder.has_run || age >= SEARCHES))
+            || (self.missed_reload.is_some() && age >= SEARCHES)
             || self.finder.has_changed();
-        is_wanted && age >= last.end - last.start
+        self.bridge.is_last_look || (is_wanted && age >= last.end - last.start)
     }
 
     /// Puts the backends that the template selects by name under the floor, as a pool with the template's name.
     fn report_pool(&mut self) {
         let named = self.source.named().into_iter().map(|name| (name, PoolMember::Unchecked));
-        self.bridge.report_pools([(self.bridge.balancer.name().into(), named.collect())].into());
+        self.bridge.report_pools([(self.bridge.name.clone(), named.collect())].into());
     }
 
     /// A marker that exists from the write until the program has loaded the file, so that an agent that dies in between
@@ -325,10 +329,13 @@ impl Program {
             return self.file.put_back(before);
         }
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
+        // Such a reload cannot wait: with `master_process off`, nginx always looks as if it were starting.
+        let is_first_start = command.is_some() && self.finder.is_in_first_start();
+        self.missed_reload = is_first_start.then(|| contents.into());
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.accepting();
         // A command that tolerates a stopped nginx would succeed without reloading it.
-        if command.is_some() && self.finder.doubt == Some(SearchDoubt::Starting) {
+        if command.is_some() && self.finder.is_nginx && self.finder.doubt == Some(SearchDoubt::Starting) {
             let why = format!("{target}: the reload waits until nginx has started");
             self.load.fail(contents, why, clock::now());
             return Ok(());

@@ -24,7 +24,7 @@ use crate::agent::balancers::{
 const NAME_MAX: usize = 15;
 
 const UNNAMED: &str = "the agent sees no process of the program, so it may miss connections; \
-    set `process`, and run the agent in the program's PID namespace";
+    set `process`, and run the agent in the program's PID namespace, or set `balancer = false` if it is none";
 
 /// The way to recognise a program's processes.
 #[derive(Default)]
@@ -39,6 +39,8 @@ pub(super) struct Finder {
     orphaned: BTreeSet<Option<u32>>,
     /// The processes of the last search, the oldest first.
     found: Vec<HostProcess>,
+    /// All processes of the same name when the program last ran, if it has a pid file.
+    known: Vec<HostProcess>,
     /// This run of the agent has seen the program.
     pub(super) has_run: bool,
     pub(super) doubt: Option<SearchDoubt>,
@@ -49,7 +51,7 @@ pub(super) struct Finder {
 pub(super) enum SearchDoubt {
     /// Several nginx run whose configurations cannot be read, so any of them may be the program.
     Ambiguous,
-    /// nginx is starting again, and has no master yet.
+    /// The program is starting again: nginx has no master yet, or the pid file is not written.
     Starting,
 }
 
@@ -155,8 +157,20 @@ impl Finder {
         )
     }
 
+    pub(super) fn is_in_first_start(&self) -> bool {
+        self.is_nginx && !self.has_run && self.is_nginx_starting()
+    }
+
+    /// Whether an nginx counts only because it is the sole one.
+    pub(super) fn is_guessing(&self) -> bool {
+        self.is_nginx && self.masters.is_empty() && !self.found.is_empty()
+    }
+
     fn search(&mut self) {
         self.find_running();
+        if self.pid_file.is_some() && !self.is_nginx {
+            self.look_for_newcomer();
+        }
         // With `master_process off`, an nginx never gets a title. Such a process must not delay a running one's reloads.
         let has_nginx_stopped = self.is_nginx && self.has_run && self.found.is_empty();
         if !has_nginx_stopped {
@@ -166,6 +180,19 @@ impl Finder {
             self.doubt = Some(SearchDoubt::Starting);
         } else {
             self.find_running(); // it may have become a master in between
+        }
+    }
+
+    /// A process that has appeared since the program stopped may be the program, before it has written its pid file.
+    fn look_for_newcomer(&mut self) {
+        let namesakes = self.namesakes();
+        let is_known = |it: &HostProcess| {
+            self.known.contains(it) || it.parent().is_some_and(|it| self.known.contains(&it))
+        };
+        if !self.found.is_empty() {
+            self.known = namesakes;
+        } else if !namesakes.iter().all(is_known) {
+            self.doubt = Some(SearchDoubt::Starting);
         }
     }
 

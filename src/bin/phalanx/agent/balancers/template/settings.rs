@@ -18,6 +18,9 @@ const RELIED_ON: [(&str, &str, &str); 3] = [
     ("caddy", "stream_close_delay", "each reload closes the WebSockets of all backends"),
 ];
 
+const UNREADABLE: &str = "the agent cannot read nginx's configuration, so any second nginx on this host would hold up \
+    all drains; run the agent as root";
+
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(in crate::agent) struct TemplateSettings {
@@ -36,6 +39,9 @@ pub(in crate::agent) struct TemplateSettings {
     pub(super) pid_file: Option<PathBuf>,
     /// A URL whose answer has the template's `revision` once the program has loaded the file.
     pub(super) loaded: Option<LoadedUrl>,
+    /// A balancer reads the file, so drains wait for it.
+    #[serde(default = "yes")]
+    pub(in crate::agent) balancer: bool,
     /// The commands' working directory: that of the configuration file.
     #[serde(skip)]
     pub(crate) dir: PathBuf,
@@ -70,6 +76,10 @@ impl LoadedUrl {
             .map(|body| String::from_utf8_lossy(&body).into())
             .map_err(|error| format!("`loaded` at {} fails: {error}", self.server))
     }
+}
+
+const fn yes() -> bool {
+    true
 }
 
 fn name() -> String {
@@ -133,14 +143,20 @@ impl TemplateSettings {
             text.starts_with('\u{feff}').then(marked),
             self.overwrites_source(),
             unwritable(&self.target),
+        ];
+        if !self.balancer {
+            return Examination { faults: Vec::new(), warnings: warnings.into_iter().flatten().collect() };
+        }
+        warnings.extend([
             self.lack_of_evidence(),
+            (finder.is_guessing() && self.target.exists()).then(|| UNREADABLE.into()),
             finder.is_missing().then(|| {
                 format!(
                     "the agent sees no process {process:?} that reads the file; drains wait until it does"
                 )
             }),
             census.fault,
-        ];
+        ]);
         let lacking =
             RELIED_ON.iter().filter(|(program, word, _)| *program == process && !text.contains(word));
         warnings

@@ -1,0 +1,43 @@
+//! Keeps a script from taking the empty answer of an agent that has no state yet for the cluster's.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::client::connection::Agent;
+use crate::client::protocol::{InfoAnswer, Request};
+use crate::report::Failure;
+
+/// The wait for the first sync is five seconds.
+const POLL: Duration = Duration::from_millis(50);
+const POLLS: usize = 100;
+
+/// Sends a request. If it finds nothing, repeats it once the agent is known to have state.
+pub(super) async fn ask(agent: &mut Agent, request: &Request) -> Result<(Vec<Value>, Value), Failure> {
+    let (items, answer) = agent.ask(request).await?;
+    if !items.is_empty() || !is_empty(request, &answer) {
+        return Ok((items, answer));
+    }
+    for _ in 0..POLLS {
+        let InfoAnswer { info, .. } = agent.ask_for(&Request::Info {}).await?;
+        if info.lacks_state.is_none() {
+            return agent.ask(request).await;
+        }
+        sleep(POLL).await;
+    }
+    Err(Failure::new("this node has not had its cluster's state yet; try again later, or at another agent"))
+}
+
+fn is_empty(request: &Request, answer: &Value) -> bool {
+    let rows = |field: &str| answer[field].as_array().map(Vec::as_slice).unwrap_or_default();
+    match request {
+        Request::Get { .. } | Request::Keys { state_type: Some(_), .. } => true,
+        Request::Keys { .. } => rows("types").iter().all(|of| of["per_node"] == true), // the node's own reports
+        Request::Backends { backend: None } => rows("backends").is_empty(),
+        Request::Balancers {} => rows("balancers").is_empty(),
+        Request::Limits {} => rows("rules").is_empty(),
+        Request::Sources {} => rows("sources").is_empty(),
+        _ => false,
+    }
+}
