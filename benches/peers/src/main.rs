@@ -7,6 +7,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "it measures real time")]
 
+mod chart;
 mod child_node;
 mod fleet;
 mod machine;

@@ -15,11 +15,19 @@ pub struct Comparison {
     pub has_row: fn(&str, usize) -> bool,
 }
 
-pub const COMPARISONS: [Comparison; 3] = [
+pub const COMPARISONS: [Comparison; 4] = [
+    Comparison {
+        title: "Shared keys, beside a Redis primary with replicas and no Sentinel",
+        ours: Product::PhalanxAgent,
+        has_column: |system| matches!(system.product, Product::Phalanx | Product::Redis),
+        has_row: |measure, _| measure.starts_with("store"),
+    },
     Comparison {
         title: "Libraries that push at once",
         ours: Product::Phalanx,
-        has_column: |system| !system.gossips_in_rounds() && !system.is_server(),
+        has_column: |system| {
+            !system.gossips_in_rounds() && !system.is_server() && system.product != Product::Redis
+        },
         has_row: |measure, size| is_row_of_pushers(measure, size, 64),
     },
     Comparison {
@@ -34,6 +42,19 @@ pub const COMPARISONS: [Comparison; 3] = [
         has_column: System::gossips_in_rounds,
         has_row: |measure, size| ROWS_OF_ROUNDS.contains(&(measure, size)),
     },
+];
+
+/// The rows of Choosing: a measure, its size, the side of `phalanx` that does it, and a caption.
+pub const SUMMARY: [(&str, usize, Product, &str); 9] = [
+    ("store-read", 5, Product::Phalanx, "A read on the request path, µs"),
+    ("store-far-write", 5, Product::PhalanxAgent, "A write in a zone 25 ms from the first node, ms"),
+    ("store-confirm", 5, Product::PhalanxAgent, "A write that five nodes have confirmed, ms"),
+    ("store-pipeline", 5, Product::PhalanxAgent, "200,000 pipelined writes are at five nodes, s"),
+    ("update-p50", 64, Product::Phalanx, "An update is at 64 nodes, ms"),
+    ("zones-loss-p99", 30, Product::Phalanx, "An update across zones, 2 % loss: 99th percentile, ms"),
+    ("rate", 8, Product::PhalanxAgent, "Updates a second from a client to eight others"),
+    ("crash", 32, Product::Phalanx, "All of 32 nodes know that one was killed, s"),
+    ("idle-memory", 64, Product::Phalanx, "Memory of each of 64 idle nodes, MiB"),
 ];
 
 fn is_row_of_pushers(measure: &str, size: usize, nodes: usize) -> bool {
@@ -76,6 +97,15 @@ pub enum Better {
 
 /// What the table says, in order: a row for each size (`{}`) at which it was measured.
 pub const MEASURES: &[(&str, Better, &str)] = &[
+    ("store-confirm", Better::Less, "A write that {} nodes have confirmed: median, ms"),
+    ("store-far-confirm", Better::Less, "… in three zones, 25 ms one way, ms"),
+    ("store-pipeline", Better::Less, "200,000 pipelined writes are at {} nodes, s"),
+    ("store-processor", Better::Less, "… processor time of all, s"),
+    ("store-bytes", Better::Less, "… memory for each key, B"),
+    ("store-join", Better::Less, "… a newcomer has them, s"),
+    ("store-read", Better::Less, "A read at the own node: median, µs"),
+    ("store-far-write", Better::Less, "A write in a zone 25 ms from the first node: median, ms"),
+    ("store-refused", Better::None, "Of 100 writes while the first node is dead, refused"),
     ("update-p50", Better::Less, "An update is at all {} nodes: median, ms"),
     ("update-p90", Better::Less, "An update is at all {} nodes: 90 of 100, ms"),
     ("update-max", Better::Less, "An update is at all {} nodes: slowest of 50, ms"),

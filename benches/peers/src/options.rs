@@ -14,13 +14,13 @@ Runs the same work on phalanx and on what its users would pick instead, in turn.
   --quick             one round of what matters most
   --table             only the cases of the published table, as with --quick, in about twelve minutes a round
   --systems A,B       of: phalanx, phalanx-watch, phalanx-provider, bare-quinn, iroh-gossip, phalanx-agent, nats, serf,
-                      chitchat, memberlist, memberlist-quic, foca; the last four also with -aligned: with the settings
+                      redis, chitchat, memberlist, memberlist-quic, foca; the last four also with -aligned: with the settings
                       of phalanx, not their own. Default: all
-  --work A,B          of: start, update, zones, idle, crash, freeze, overload, join, repair, rate. Default: all
+  --work A,B          of: start, update, zones, idle, crash, freeze, overload, join, repair, rate, store. Default: all
   --nodes A,B         how many nodes; at least 4. Default: 8,32,64,128
   --rounds N          how often everything is done. Default: 2
   --keys A,B          how many keys a newcomer is given. Default: 100000,1000000
-  --out DIR           where choosing.md and performance/peers.csv go. Default: the library's docs
+  --out DIR           the checkout whose docs and benches/peers get the results. Default: this one
   --list              only say what would run, and for how long
 
 pressure [RATE] gives one node of phalanx twice as much to write as nine can follow, and draws what comes of it.
@@ -53,7 +53,7 @@ impl Options {
             rounds: if quick { 1 } else { 2 },
             quick,
             only_table,
-            out: concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs").into(),
+            out: concat!(env!("CARGO_MANIFEST_DIR"), "/../..").into(),
             only_lists: false,
             words: words.to_vec(),
         };

@@ -13,7 +13,7 @@ use crate::{
     report::{Figure, Results},
     systems::{self, System},
     work::Work,
-    works::{Case, rate, updates},
+    works::{Case, rate, store, updates},
 };
 
 /// False deaths are looked for at this size, or at the smallest that was asked for.
@@ -45,6 +45,7 @@ fn cases(options: &Options, has_network: bool) -> Vec<Case> {
     jobs.push((vec![Work::Zones], updates::NODES_IN_ZONES));
     jobs.push((vec![Work::Repair], 2));
     jobs.push((vec![Work::Rate], rate::NODES));
+    jobs.push((vec![Work::Store], store::NODES));
     let mut cases = Vec::new();
     for (works, size) in jobs {
         let works: Vec<_> = works.into_iter().filter(chosen).collect();
@@ -77,6 +78,7 @@ fn spans(case: &Case) -> (u64, u64) {
         Work::Freeze => (20, 90),
         Work::Overload => quick((23, 30), (38, 45)),
         Work::Join => quick((12, 150), (25, 400)),
+        Work::Store => (12, 200),
         Work::Repair => (25, 240),
         Work::Rate => quick((34, 300), (49, 350)),
     };

@@ -3,10 +3,12 @@
 use std::{cmp::Ordering, collections::BTreeMap, fmt::Write as _, fs, path::Path};
 
 use crate::{
-    Failure, machine,
-    measures::{Better, COMPARISONS, Comparison, MEASURES},
+    Failure,
+    chart::{self, Bar},
+    machine,
+    measures::{Better, COMPARISONS, Comparison, MEASURES, SUMMARY},
     options::Options,
-    systems::{self, System},
+    systems::{self, Product, System},
     table::{self, Table},
     work::Work,
 };
@@ -84,8 +86,13 @@ impl Results {
     pub fn write(&self, out: &Path) -> Result<(), Failure> {
         println!("{}", self.tables(&COMPARISONS.map(|of| Comparison { has_row: |_, _| true, ..of })));
         let tables = self.tables(&COMPARISONS);
-        let section = format!("{BEGIN}\n\nMeasured on {}\n\n{tables}\n{}\n{END}", self.about, self.notes());
-        let path = out.join("choosing.md");
+        let results = format!("# Results\n\nMeasured on {}\n\n{tables}\n{}", self.about, self.notes());
+        table::write(&out.join("benches/peers/RESULTS.md"), &results)?;
+        let (summary, bars) = self.summary();
+        table::write(&out.join("docs/performance/peers.svg"), &chart::svg(&bars))?;
+        let section =
+            format!("{BEGIN}\n\n![The table's ratios as bars](performance/peers.svg)\n\n{summary}\n{END}");
+        let path = out.join("docs/choosing.md");
         let page = fs::read_to_string(&path).unwrap_or_else(|_| format!("# Performance\n\n{BEGIN}{END}\n"));
         let (before, rest) = page.split_once(BEGIN).ok_or(format!("{}: no {BEGIN}", path.display()))?;
         let (_, after) = rest.split_once(END).ok_or(format!("{}: no {END}", path.display()))?;
@@ -95,7 +102,23 @@ impl Results {
             let value = format!("{}{}", if figure.beyond { ">" } else { "" }, figure.value);
             csv.row(vec![round.to_string(), system.name(), measure.clone(), size.to_string(), value]);
         }
-        Ok(csv.write_csv(&out.join("performance/peers.csv")).map_err(|fault| fault.to_string())?)
+        Ok(csv.write_csv(&out.join("benches/peers/peers.csv")).map_err(|fault| fault.to_string())?)
+    }
+
+    fn summary(&self) -> (String, Vec<Bar>) {
+        let mut table = Table::new(&["", "phalanx", "the best peer", "phalanx is"]);
+        let mut bars = Vec::new();
+        for (measure, size, product, caption) in SUMMARY {
+            let (_, better, _) = *MEASURES.iter().find(|(name, ..)| *name == measure).expect("it is listed");
+            let row = self.measured(measure, better).remove(&size).unwrap_or_default();
+            let Some((ours, best)) = figure_of(&row, product).zip(best_peer(&row, better)) else { continue };
+            let Some(ratio) = ratio(ours, row[&best], better) else { continue };
+            let side = if product == Product::Phalanx { "library" } else { "agent" };
+            let theirs = format!("{} (`{}`)", row[&best].shown(), best.name());
+            table.row(vec![caption.into(), format!("{} ({side})", ours.shown()), theirs, judged(ratio)]);
+            bars.push(Bar { caption, peer: best.name(), ratio, label: judged(ratio) });
+        }
+        (table.markdown(), bars)
     }
 
     /// What all rounds together say, by size.
@@ -116,7 +139,7 @@ impl Results {
 
     fn tables(&self, comparisons: &[Comparison]) -> String {
         let tables: Vec<_> =
-            comparisons.iter().map(|of| format!("### {}\n\n{}", of.title, self.table(of))).collect();
+            comparisons.iter().map(|of| format!("## {}\n\n{}", of.title, self.table(of))).collect();
         tables.join("\n")
     }
 
@@ -124,7 +147,7 @@ impl Results {
         let mut systems = self.systems.clone();
         systems.retain(|system| system.product == comparison.ours || (comparison.has_column)(*system));
         let names = systems.iter().map(|system| system.name());
-        let head: Vec<String> = [String::new(), "ahead by".into()].into_iter().chain(names).collect();
+        let head: Vec<String> = [String::new(), "phalanx is".into()].into_iter().chain(names).collect();
         let mut table = Table::new(&head.iter().map(String::as_str).collect::<Vec<_>>());
         let security = systems.iter().map(|system| system.security().to_owned());
         table.row(
@@ -137,10 +160,11 @@ impl Results {
                     continue;
                 }
                 let best = best_peer(&row, better);
-                let ahead = best.and_then(|best| ahead(&row, comparison, best, better)).unwrap_or_default();
+                let ahead =
+                    best.and_then(|best| ratio(figure_of(&row, comparison.ours)?, row[&best], better));
+                let ahead = ahead.map(judged).unwrap_or_default();
                 let mut cells = vec![says.replace("{}", &grouped(&size.to_string())), ahead];
                 cells.extend(systems.iter().map(|system| match row.get(system) {
-                    Some(figure) if best == Some(*system) => format!("**{}**", figure.shown()),
                     Some(figure) => figure.shown(),
                     None if self.cannot(*system, measure).is_some() => "–".into(),
                     None => String::new(),
@@ -158,7 +182,7 @@ impl Results {
 
     fn notes(&self) -> String {
         let mut notes = String::from(
-            "*Ahead by*: how many times better `phalanx` is than the best peer of the row, which is in bold.\n",
+            "Each ratio compares with the best peer of its row. It is that of the agent where a table has one.\n",
         );
         let mut say = |note: &str| {
             if !notes.contains(note) {
@@ -200,16 +224,22 @@ fn best_peer(row: &Row, better: Better) -> Option<System> {
     best.map(|(system, _)| *system)
 }
 
-fn ahead(row: &Row, comparison: &Comparison, best: System, better: Better) -> Option<String> {
-    let ours = row.iter().find(|(system, _)| system.product == comparison.ours).map(|(_, figure)| figure)?;
-    let (ours, theirs) = (ours.value, row.get(&best)?.value);
-    let times = if better == Better::More { ours / theirs } else { theirs / ours };
-    let said = if times < 1.0 {
-        format!("behind {} ×", rounded(1.0 / times))
+fn figure_of(row: &Row, product: Product) -> Option<Figure> {
+    row.iter().find(|(system, _)| system.product == product).map(|(_, figure)| *figure)
+}
+
+/// Above one if ours is better.
+fn ratio(ours: Figure, theirs: Figure, better: Better) -> Option<f64> {
+    let times = if better == Better::More { ours.value / theirs.value } else { theirs.value / ours.value };
+    (times.is_finite() && times > 0.0 && !ours.beyond).then_some(times)
+}
+
+fn judged(ratio: f64) -> String {
+    if ratio < 1.0 {
+        format!("{} × worse", rounded(1.0 / ratio))
     } else {
-        format!("{} ×", rounded(times))
-    };
-    (times.is_finite() && times > 0.0).then_some(said)
+        format!("{} × better", rounded(ratio))
+    }
 }
 
 /// Three digits that count.

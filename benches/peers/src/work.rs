@@ -12,10 +12,11 @@ pub enum Work {
     Join,
     Repair,
     Rate,
+    Store,
 }
 
 impl Work {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Start,
         Self::Update,
         Self::Zones,
@@ -26,6 +27,7 @@ impl Work {
         Self::Join,
         Self::Repair,
         Self::Rate,
+        Self::Store,
     ];
 
     pub fn name(self) -> &'static str {
@@ -40,6 +42,7 @@ impl Work {
             Self::Join => "join",
             Self::Repair => "repair",
             Self::Rate => "rate",
+            Self::Store => "store",
         }
     }
 

@@ -25,13 +25,16 @@ pub(super) fn program() -> Option<PathBuf> {
     path.exists().then_some(path)
 }
 
-pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
-    let dir = setup.home.join(setup.name());
-    let path = dir.join("agent.toml");
+pub(super) fn spawn(setup: &Setup) -> Result<ServerProcess, Failure> {
+    let path = setup.home.join(setup.name()).join("agent.toml");
     fs::write(&path, config(setup))?;
     let program = program().ok_or("the agent is not built")?;
-    let process = ServerProcess::spawn(Command::new(program).args(["agent", "--config"]).arg(path))?;
-    let socket = dir.join("sock");
+    Ok(ServerProcess::spawn(Command::new(program).args(["agent", "--config"]).arg(path))?)
+}
+
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
+    let process = spawn(setup)?;
+    let socket = setup.home.join(setup.name()).join("sock");
     let writer = when_open(|| UnixStream::connect(&socket)).await?;
     let mut answers = writer.try_clone()?;
     std::thread::spawn(move || io::copy(&mut answers, &mut io::sink())); // it ends with the agent
@@ -74,7 +77,9 @@ fn line(request: &Value) -> String {
 }
 
 fn request(update: u64) -> String {
-    line(&json!({ "command": "set", "state_type": "updates", "key": key(update), "value": value(update, 0) }))
+    let key = key(update);
+    let value = value(update, 0);
+    format!(r#"{{"command":"set","state_type":"updates","key":"{key}","value":"{value}"}}"#) + "\n"
 }
 
 fn count_members(socket: &Path) -> Result<usize, Failure> {

@@ -16,6 +16,7 @@ pub enum Product {
     BareQuinn,
     Iroh,
     Nats,
+    Redis,
     Chitchat,
     Memberlist,
     MemberlistQuic,
@@ -33,7 +34,7 @@ pub struct System {
 impl System {
     /// `phalanx` first. Its defaults are what the others are aligned to; an agent of Serf has no finer setting than a
     /// profile.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self { product: Product::Phalanx, aligned: true },
         Self { product: Product::PhalanxWatch, aligned: false },
         Self { product: Product::PhalanxProvider, aligned: false },
@@ -41,6 +42,7 @@ impl System {
         Self { product: Product::Iroh, aligned: false },
         Self { product: Product::PhalanxAgent, aligned: false },
         Self { product: Product::Nats, aligned: false },
+        Self { product: Product::Redis, aligned: false },
         Self { product: Product::Chitchat, aligned: false },
         Self { product: Product::Chitchat, aligned: true },
         Self { product: Product::Memberlist, aligned: false },
@@ -61,7 +63,7 @@ impl System {
     }
 
     pub fn is_peer(self) -> bool {
-        self.gossips_in_rounds() || matches!(self.product, Product::Iroh | Product::Nats)
+        self.gossips_in_rounds() || matches!(self.product, Product::Iroh | Product::Nats | Product::Redis)
     }
 
     /// Whether its updates go from a client of one server to the clients of the others.
@@ -78,6 +80,7 @@ impl System {
             Product::BareQuinn => "bare-quinn",
             Product::Iroh => "iroh-gossip",
             Product::Nats => "nats",
+            Product::Redis => "redis",
             Product::Chitchat => "chitchat",
             Product::Memberlist => "memberlist",
             Product::MemberlistQuic => "memberlist-quic",
@@ -98,7 +101,7 @@ impl System {
                 "a certificate each, TLS 1.3"
             }
             Product::PhalanxWatch | Product::PhalanxProvider => "the same",
-            Product::Nats => "certificates, TLS 1.3",
+            Product::Nats | Product::Redis => "certificates, TLS 1.3",
             Product::Iroh => "a key each, TLS 1.3",
             Product::BareQuinn => "anybody, TLS 1.3",
             Product::Memberlist | Product::Serf => "one shared key, AES",
@@ -110,6 +113,8 @@ impl System {
     pub fn is_measured_at(self, work: Work) -> bool {
         match self.product {
             Product::Phalanx => true,
+            Product::Redis => work == Work::Store,
+            product if work == Work::Store => product == Product::PhalanxAgent,
             Product::PhalanxWatch | Product::PhalanxProvider | Product::BareQuinn => work == Work::Update,
             Product::PhalanxAgent | Product::Iroh | Product::Nats => {
                 matches!(work, Work::Update | Work::Zones | Work::Idle | Work::Rate)

@@ -10,8 +10,10 @@ mod iroh;
 mod memberlist;
 mod nats;
 mod phalanx;
+mod redis;
 mod serf;
 mod server;
+pub mod store;
 
 use std::{
     collections::HashMap,
@@ -111,6 +113,11 @@ pub trait Node: Send + Sync {
         0
     }
 
+    /// Reads a key, as the path of a request would.
+    fn has(&self, _key: &str) -> bool {
+        false
+    }
+
     /// The process that is this node and nothing else.
     fn process(&self) -> Option<u32> {
         None
@@ -168,8 +175,12 @@ impl Observer {
 
     /// Puts an update into the program's map, and notes it.
     pub fn store(&self, key: &str, value: String) {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).insert(key.into(), value);
-        self.update(key);
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        // A watch that has lagged repeats all records, which must not count twice.
+        if entries.get(key) != Some(&value) {
+            entries.insert(key.into(), value);
+            self.update(key);
+        }
     }
 
     /// Stores the update in a message: a key, and then its value. A line of a server's own protocol is skipped.
@@ -232,7 +243,7 @@ pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure>
             phalanx::prepare(home, nodes)
         }
         Product::BareQuinn => bare_quinn::prepare(home),
-        Product::Nats => nats::prepare(home),
+        Product::Nats | Product::Redis => nats::prepare(home),
         Product::MemberlistQuic => memberlist::certificates::prepare(home, nodes),
         _ => Ok(()),
     }
@@ -248,6 +259,7 @@ pub async fn start(setup: Setup, observer: Observer) -> Result<Box<dyn Node>, Fa
         Product::BareQuinn => bare_quinn::start(&setup, observer),
         Product::Iroh => iroh::start(&setup, observer).await,
         Product::Nats => nats::start(&setup, observer).await,
+        Product::Redis => Err("Redis does only the work `store`".into()),
         Product::Chitchat => chitchat::start(&setup, observer).await,
         Product::Memberlist => memberlist::start_over_tcp(&setup, observer).await,
         Product::MemberlistQuic => memberlist::start_over_quic(&setup, observer).await,
@@ -261,6 +273,7 @@ pub fn is_installed(system: System) -> bool {
     match system.product {
         Product::PhalanxAgent => agent::program().is_some(),
         Product::Nats => nats::version().is_some(),
+        Product::Redis => redis::version().is_some(),
         Product::Serf => serf::version().is_some(),
         _ => true,
     }
@@ -268,6 +281,7 @@ pub fn is_installed(system: System) -> bool {
 
 /// The names and versions of the installed peers that are programs.
 pub fn program_versions() -> impl Iterator<Item = String> {
-    let versions = [("serf", serf::version()), ("nats-server", nats::version())];
+    let versions =
+        [("serf", serf::version()), ("nats-server", nats::version()), ("redis-server", redis::version())];
     versions.into_iter().filter_map(|(name, version)| Some(format!("`{name}` {}", version?)))
 }

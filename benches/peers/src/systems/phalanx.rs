@@ -116,6 +116,10 @@ impl Node for Started {
         }
     }
 
+    fn has(&self, key: &str) -> bool {
+        self.map.as_ref().is_some_and(|map| map.get(key).is_some())
+    }
+
     fn holds(&self) -> usize {
         self.map.as_ref().map_or(0, Map::len)
     }

@@ -6,6 +6,7 @@ mod life;
 pub mod rate;
 mod series;
 mod state;
+pub mod store;
 pub mod updates;
 
 use std::{fmt::Write as _, time::Duration};
@@ -65,6 +66,7 @@ pub fn carry_out(words: &[String]) -> Result<(), Failure> {
         [Work::Join] => state::join(&case),
         [Work::Repair] => state::repair(&case),
         [Work::Rate] => rate::rate(&case),
+        [Work::Store] => store::store(&case),
         _ => life::live(&case),
     }
 }

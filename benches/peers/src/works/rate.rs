@@ -9,7 +9,9 @@ use crate::{
     systems::Reporting,
 };
 
-const RATES: [u64; 12] = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000];
+/// The range of the search. Systems that gossip in rounds mostly fail at the lowest rate, so they try that first.
+const RATE_MIN: u64 = 50;
+const RATE_MAX: u64 = 500_000;
 /// One that writes and eight that receive.
 pub const NODES: usize = 9;
 /// What is due is written in one go so often.
@@ -17,19 +19,18 @@ const TICK: Duration = Duration::from_millis(2);
 /// The most updates in one go, so that a writer which falls behind still notices the end.
 const WRITE_MAX: u64 = 10_000;
 
-/// Looks for the highest rate that is kept up with, each tried on a cluster of its own.
+/// Finds the highest rate that is kept up with by bisection, to within a tenth. Each is tried on a cluster of its own.
 pub(super) fn rate(case: &Case) -> Result<(), Failure> {
-    let (mut kept, mut untried) = (0, 0..RATES.len());
-    while !untried.is_empty() {
-        // Most systems that gossip in rounds fail at the lowest rate.
-        let tries_lowest = kept == 0 && case.system.gossips_in_rounds();
-        let middle = if tries_lowest { 0 } else { untried.start + untried.len() / 2 };
-        if keeps_up(case, RATES[middle])? {
-            kept = RATES[middle];
-            untried.start = middle + 1;
+    let mut kept = 0;
+    let mut failed = RATE_MAX;
+    let mut next = if case.system.gossips_in_rounds() { RATE_MIN } else { 10_000 };
+    while failed * 10 > kept.max(RATE_MIN) * 11 {
+        if keeps_up(case, next)? {
+            kept = next;
         } else {
-            untried.end = middle;
+            failed = next;
         }
+        next = (kept.max(RATE_MIN) * failed).isqrt();
     }
     tell("rate", NODES - 1, kept as f64);
     Ok(())
