@@ -14,6 +14,8 @@ use std::{
     time::Duration,
 };
 
+#[cfg(all(feature = "control", unix))]
+pub(crate) use crate::wire::limits::check_key;
 use crate::{
     ClusterEvent, ClusterView, Config, ConfigFault, Error, EventStream, Explanation, Identity, Membership,
     NodeId, NodeInfo, NodeStatus, SeedSource, Started, StateProvider, StateType, Stats, Status, Subscription,

@@ -8,6 +8,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use super::{Backend, Change, Fleet, Health, HealthStatus, fleet::Names};
+use crate::types::error::OneLine;
 use crate::util::{clock, task::boxed};
 
 /// The most addresses of one host name that a check tries.
@@ -182,7 +183,7 @@ impl BackendChecker {
                     && let Err(error) = self.fleet.health().report_after(&self.name, found, rise, fall)
                 {
                     let backend = &*self.name;
-                    tracing::debug!(target: "phalanx::agent::checks::checker", %error, backend, "cannot publish a check result");
+                    tracing::debug!(target: "phalanx::agent::checks::checker", error = %OneLine(&error), backend, "cannot publish a check result");
                 }
             }
             tokio::select! {

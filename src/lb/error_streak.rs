@@ -34,7 +34,7 @@ pub(super) fn revision() -> u64 {
     REVISION.load(Acquire)
 }
 
-/// Who may have caused an error.
+/// The party that may have caused an error.
 #[derive(Clone, Copy)]
 pub(super) enum Blame {
     /// No connection could be made.

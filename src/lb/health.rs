@@ -346,9 +346,9 @@ fn check_times(rise: u32, fall: u32) -> Result<(), Error> {
 
 /// Targets that this node is to check from now on.
 #[derive(Clone)]
-pub(super) struct Turns(pub(super) Arc<[Arc<str>]>);
+pub(super) struct CheckTurns(pub(super) Arc<[Arc<str>]>);
 
-impl Publishable for Turns {
+impl Publishable for CheckTurns {
     fn lagged(_: u64) -> Self {
         Self(Arc::default()) // missed targets are checked at their next interval
     }
@@ -389,7 +389,7 @@ pub struct HealthTable(Arc<Inner>);
 struct Inner {
     table: AttachedTable<HealthLogic>,
     judge: Arc<Judge>,
-    turns: Arc<Subscribers<Turns>>,
+    turns: Arc<Subscribers<CheckTurns>>,
 }
 
 impl Drop for Inner {
@@ -430,7 +430,7 @@ impl HealthTable {
         rules.check()?;
         let turns = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
         let subscribers = Arc::clone(&turns);
-        let sink = Box::new(move |targets: Vec<_>| subscribers.publish(Turns(targets.into())));
+        let sink = Box::new(move |targets: Vec<_>| subscribers.publish(CheckTurns(targets.into())));
         let logic = HealthLogic::new(rules, cluster.node_id(), sink);
         let judge = Arc::clone(logic.judge());
         Ok((logic, |table| Self(Arc::new(Inner { table, judge, turns }))))
@@ -616,7 +616,7 @@ impl HealthTable {
         self.0.table.look(TableLogic::unreadable)
     }
 
-    pub(super) fn turns(&self) -> Listening<Turns> {
+    pub(super) fn turns(&self) -> Listening<CheckTurns> {
         self.0.turns.stream(|_| true)
     }
 

@@ -374,11 +374,13 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if of_the_library && !source.path.starts_with("src/bin/") {
         refuse(&source.code, "%error", "an error may have many lines: log OneLine(&error)");
     }
-    // These wait for no condition: the soak and the comparison pace their writes, and others play a link or a device.
+    // The soak and the comparison pace their writes and their polls, and others play a link or a device.
     let pacing = [
         "tools/src/bin/soak/rounds.rs",
         "tools/src/bin/soak/workload.rs",
         "benches/peers/src/works/series.rs",
+        "benches/peers/src/systems/store.rs",
+        "benches/peers/src/works/store.rs",
         "benches/peers/src/zones.rs",
         "tools/src/bin/bench/slow_key.rs",
     ];

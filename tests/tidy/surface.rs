@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use super::{Source, none, sources};
 
 /// Paths that are hidden from the library's documentation.
-const HIDDEN: [&str; 6] = [
+const HIDDEN: [&str; 7] = [
     "src/bin/",
     "src/dev/bench",
     "src/dev/fuzzing/",
     "src/dev/sim/",
     "src/control/messages/protocol.rs",
+    "src/lb/checks.rs",
     "src/types/built_in.rs",
 ];
 

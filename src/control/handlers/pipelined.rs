@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::dispatch::named;
 use crate::control::messages::record_lines::LineBuffer;
-use crate::{Cluster, Options, StateType, Value, wire::limits};
+use crate::{Cluster, Options, StateType, Value};
 
 /// The most requests under one lock of the core, for which pings wait.
 const BATCH_MAX: usize = 256;
@@ -41,7 +41,7 @@ impl<'a> PlainWrite<'a> {
         if set.command != "set" || !line.starts_with('{') {
             return None;
         }
-        limits::check_key(set.key).ok()?;
+        crate::cluster::check_key(set.key).ok()?;
         Some(Self {
             state_type: set.state_type,
             key: set.key,

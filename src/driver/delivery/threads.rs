@@ -38,7 +38,7 @@ pub(crate) struct Threads {
     spawn: fn(&str, Job) -> io::Result<()>,
     failed_at: Mutex<Option<Instant>>,
     /// The way to the background thread. Each of its tasks has a strong sender.
-    background: Mutex<Option<mpsc::WeakUnboundedSender<BoxedTask>>>,
+    background: Mutex<Option<mpsc::WeakSender<BoxedTask>>>,
 }
 
 impl Default for Threads {
@@ -128,7 +128,7 @@ impl Threads {
             return Ok(Some(number));
         }
         drop(waiting);
-        send_task(&self.background()?, task);
+        send_task(&self.background()?, task)?;
         Ok(None)
     }
 
@@ -141,12 +141,12 @@ impl Threads {
     }
 
     /// Starts the background thread unless it runs.
-    fn background(&self) -> io::Result<mpsc::UnboundedSender<BoxedTask>> {
+    fn background(&self) -> io::Result<mpsc::Sender<BoxedTask>> {
         let mut background = lock(&self.background);
-        if let Some(queue) = background.as_ref().and_then(mpsc::WeakUnboundedSender::upgrade) {
+        if let Some(queue) = background.as_ref().and_then(mpsc::WeakSender::upgrade) {
             return Ok(queue);
         }
-        let (queue, tasks) = mpsc::unbounded_channel();
+        let (queue, tasks) = mpsc::channel(UNSTARTED_TASKS_MAX);
         (self.spawn)("phalanx-tasks", Box::new(move || serve_tasks(tasks)))?;
         *background = Some(queue.downgrade());
         Ok(queue)
@@ -183,7 +183,7 @@ impl Threads {
         if !waiting.tasks.is_empty() {
             let queue = self.background()?;
             for task in std::mem::take(&mut waiting.tasks).into_values() {
-                send_task(&queue, task);
+                send_task(&queue, task)?;
             }
         }
         self.have_begun.store(true, SeqCst);
@@ -198,16 +198,19 @@ impl Threads {
     }
 }
 
-fn send_task(queue: &mpsc::UnboundedSender<BoxedTask>, task: BoxedTask) {
+/// The tasks that may wait for the background thread to start them. A further one is refused.
+const UNSTARTED_TASKS_MAX: usize = 65_536;
+
+fn send_task(queue: &mpsc::Sender<BoxedTask>, task: BoxedTask) -> io::Result<()> {
     let keep_alive = queue.clone();
-    let sent = queue.send(boxed(async move {
+    let sent = queue.try_send(boxed(async move {
         task.await;
         drop(keep_alive);
     }));
-    debug_assert!(sent.is_ok(), "the thread outlasts its senders");
+    sent.map_err(|_| io::Error::other("the background thread takes no further task"))
 }
 
-fn serve_tasks(mut tasks: mpsc::UnboundedReceiver<BoxedTask>) {
+fn serve_tasks(mut tasks: mpsc::Receiver<BoxedTask>) {
     // Two passing threads, so that a disk that hangs holds up no query.
     let runtime = Builder::new_current_thread()
         .enable_time()

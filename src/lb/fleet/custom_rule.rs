@@ -3,16 +3,10 @@
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
-use super::running::RunningFleet;
+use super::running::{CustomVerdicts, RunningFleet};
 use crate::lb::table::{HostedState as _, TableHost};
 use crate::util::sync::{DeferredLogs, lock};
 use crate::{Error, driver::Driver, driver::core_clock};
-
-pub(super) struct CustomVerdicts {
-    judging: Arc<Judging>,
-    /// Wakes the rule's thread, and ends it when dropped.
-    thread: mpsc::SyncSender<()>,
-}
 
 struct Judging {
     host: Weak<TableHost<RunningFleet>>,
@@ -29,7 +23,8 @@ impl CustomVerdicts {
         let (thread, wakes) = mpsc::sync_channel(1);
         host.act(|fleet, _, _| {
             fleet.state.health.observations.defer_views();
-            fleet.custom_rule = Some(Self { judging: Arc::clone(&judging), thread });
+            let judging = Arc::clone(&judging);
+            fleet.custom_rule = Some(Self { judge: Arc::new(move || judging.judge()), thread });
         });
         let serve = move || {
             for () in wakes {
@@ -37,10 +32,6 @@ impl CustomVerdicts {
             }
         };
         driver.threads().run("phalanx-rule", serve).map(drop).map_err(|source| Error::NoThread { source })
-    }
-
-    pub(super) fn wake(&self) {
-        let _ = self.thread.try_send(()); // a full queue wakes it too
     }
 }
 
@@ -50,8 +41,8 @@ impl RunningFleet {
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()
         {
-            let judging = Arc::clone(&rule.judging);
-            lines.push_first(move || judging.judge());
+            let judge = Arc::clone(&rule.judge);
+            lines.push_first(move || judge());
         }
     }
 }

@@ -66,7 +66,7 @@ pub use self::{
     requests::Open,
     view::{BackendState, BackendView},
 };
-use self::{custom_rule::CustomVerdicts, memory_file::MemoryFile, pools::HostResolver, recount::OnDemand};
+use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, running::CustomVerdicts};
 use self::{
     state::{FleetSnapshot, FleetState},
     view::BackendStanding,

@@ -45,7 +45,7 @@ pub(crate) struct BalancerRecord {
     /// The node's epoch. A later process may be of an earlier release, and leave the fields below as they are.
     pub(super) epoch: u64,
     /// The node has balancers, or is a program that may send requests.
-    pub(super) has_balancer: bool,
+    pub(crate) has_balancer: bool,
     /// A balancer has servers that the shared list lacks.
     pub(super) has_own_servers: bool,
     floor: MinReady,

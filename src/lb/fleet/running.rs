@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 
 use super::state::{FleetEffects, FleetState};
-use super::{custom_rule::CustomVerdicts, gate::RequestGate, log, published::PublishedViews};
+use super::{gate::RequestGate, log, published::PublishedViews};
 use crate::lb::drain::{Drained, ProgramLoad};
 use crate::lb::table::{Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers};
 use crate::lb::{
@@ -38,6 +38,13 @@ pub(super) struct RunningFleet {
     circuits: TableSubscribers<CircuitView>,
     drains: TableSubscribers<DrainView>,
     list: TableSubscribers<Backend>,
+}
+
+/// The two ways to run a program's own health rule.
+pub(super) struct CustomVerdicts {
+    pub(super) judge: Arc<dyn Fn() + Send + Sync>,
+    /// Wakes the rule's thread, and ends it when dropped.
+    pub(super) thread: std::sync::mpsc::SyncSender<()>,
 }
 
 impl RunningFleet {
@@ -112,7 +119,7 @@ impl HostedState for RunningFleet {
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()
         {
-            rule.wake();
+            let _ = rule.thread.try_send(()); // a full queue wakes it too
         }
     }
 

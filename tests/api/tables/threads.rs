@@ -83,7 +83,7 @@ async fn a_callback_a_decoder_and_a_custom_rule_that_hang_delay_no_drain() {
     assert!(!here.takes_requests("a"));
 
     drop(release);
-    until("the rule has spoken", || here.view("b").state == BackendState::Down).await;
+    until("the rule has spoken", || here.view("b").health.verdict == HealthStatus::Unhealthy).await;
     here.health().report("c", Health::healthy()).unwrap();
-    assert!(!here.takes_requests("c"), "an own report is judged at once");
+    assert_eq!(here.view("c").health.verdict, HealthStatus::Unhealthy, "an own report is judged at once");
 }

@@ -9,7 +9,7 @@ pub(super) struct FlowEntry {
     /// Each node's claim, including this node's. Never empty while the entry is in the table.
     pub(super) claims: Vec<NodeClaim>,
     /// Present exactly if this node has a claim.
-    pub(super) own: Option<OwnClaim>,
+    pub(super) own: Option<LocalClaim>,
     /// Since when the highest claim has belonged to a node that is gone.
     pub(super) orphaned: Option<Moment>,
     /// The next review; queue entries with other times are stale.
@@ -28,7 +28,7 @@ pub(super) struct NodeClaim {
 
 /// Local state of a flow that this node claims.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OwnClaim {
+pub(super) struct LocalClaim {
     pub(super) since: Moment,
     /// When a packet was seen last.
     pub(super) seen: Moment,
@@ -51,7 +51,7 @@ pub(super) enum Sharing {
     Resumed(Moment),
 }
 
-impl OwnClaim {
+impl LocalClaim {
     pub(super) const fn is_stored(&self) -> bool {
         !matches!(self.sharing, Sharing::Local { is_stored: false } | Sharing::Queued { is_stored: false })
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::entry::{NodeClaim, OwnClaim, Sharing};
+use super::entry::{LocalClaim, NodeClaim, Sharing};
 use super::{Flows, REFRESHES};
 use crate::NodeId;
 use crate::lb::conntrack::{Claim, Flow, FlowKey, FlowView, work::FlowTask, work::on_grid};
@@ -131,7 +131,7 @@ impl Flows {
             entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
             is_new = entry.own.is_none();
             let is_stored = withdrawn || entry.own.is_some_and(|own| own.is_stored());
-            entry.own = Some(OwnClaim { since: now, seen: now, sharing: Sharing::Local { is_stored } });
+            entry.own = Some(LocalClaim { since: now, seen: now, sharing: Sharing::Local { is_stored } });
             entry.orphaned = None;
         });
         self.counts.own += usize::from(is_new);

@@ -9,7 +9,7 @@ mod takeover;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use self::entry::{FlowEntry, OwnClaim, Sharing};
+use self::entry::{FlowEntry, LocalClaim, Sharing};
 use self::scan::Scan;
 use super::work::{FlowTask, PAGE, WorkQueue};
 use super::{ConntrackRules, ConntrackStats, FlowKey, FlowView, Handover, shards::Shards};
@@ -90,11 +90,11 @@ impl Flows {
         self.entries.shard(place).filter_map(view).collect()
     }
 
-    fn own_of(&self, key: &FlowKey) -> Option<OwnClaim> {
+    fn own_of(&self, key: &FlowKey) -> Option<LocalClaim> {
         self.entries.get(key)?.own
     }
 
-    fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut OwnClaim> {
+    fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut LocalClaim> {
         self.entries.get_mut(key)?.own.as_mut()
     }
 }
@@ -193,7 +193,7 @@ impl TableLogic for Flows {
                 Some((claim, entry.own.as_mut()?))
             });
             let value = match known {
-                Some((claim, OwnClaim { sharing: sharing @ Sharing::Queued { .. }, .. })) => {
+                Some((claim, LocalClaim { sharing: sharing @ Sharing::Queued { .. }, .. })) => {
                     *sharing = Sharing::Written(now);
                     claim.to_value().ok()
                 }

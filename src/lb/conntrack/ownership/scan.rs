@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Flows;
-use super::entry::{FlowEntry, NodeClaim, OwnClaim, Sharing};
+use super::entry::{FlowEntry, LocalClaim, NodeClaim, Sharing};
 use crate::lb::conntrack::{FlowKey, FlowView, shards::SHARDS, work::FlowTask, work::PAGE};
 use crate::{NodeId, lb::live_nodes::Moment, lb::table::Changes};
 
@@ -63,7 +63,7 @@ impl Flows {
         known.node != self.live.me && known.reading != self.reading
     }
 
-    fn should_share(&self, own: &OwnClaim, now: Moment) -> bool {
+    fn should_share(&self, own: &LocalClaim, now: Moment) -> bool {
         !matches!(own.sharing, Sharing::Local { .. }) || now >= own.since + self.rules.min_age
     }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::hash_map::Entry as Slot, sync::Arc, time::Duration};
 
-use super::entry::{FlowEntry, NodeClaim, OwnClaim, Sharing};
+use super::entry::{FlowEntry, LocalClaim, NodeClaim, Sharing};
 use super::{Flows, REFRESHES};
 use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
 use crate::lb::live_nodes::{LiveNode, Moment, rank};
@@ -92,7 +92,7 @@ impl Flows {
         self.change(&key, changes, |entry| {
             entry.forget(&me);
             entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
-            entry.own = Some(OwnClaim { since: now, seen: now, sharing: Sharing::Resumed(now) });
+            entry.own = Some(LocalClaim { since: now, seen: now, sharing: Sharing::Resumed(now) });
         });
         self.schedule(key, now + self.rules.ttl / REFRESHES);
         self.resolve(&key, now, changes);

@@ -47,7 +47,7 @@ async fn a_pod_whose_haproxy_never_started_holds_up_nothing_once_it_has_left() {
     desk.ok(&operator, &["backends", "add", "web-1", "127.0.0.1:1"]);
     let cluster = format!("bind-port = 0\nseeds = [{:?}]", operator.address);
     desk.configure("pod", &cluster, "[haproxy]\nsocket = 'admin.sock'\nmaster = 'master.sock'");
-    let words = [CONTAINER, &[env!("CARGO_BIN_EXE_phalanx"), "agent", "--config", "pod.toml"]].concat();
+    let words = [&CONTAINER[..], &[env!("CARGO_BIN_EXE_phalanx"), "agent", "--config", "pod.toml"]].concat();
     let mut command = desk.command_of(words[0], &words[1..]);
     let mut pod = desk.serving("pod", || desk.agent("pod", desk.logged("pod", &mut command))).await;
     until("its balancer is known", || desk.run(&operator, &["balancers"], "").out.contains("pod/haproxy"))

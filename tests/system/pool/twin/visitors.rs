@@ -36,7 +36,8 @@ impl Mall {
         let (twin, proxy) = if name == "nginx" {
             (nginx_before(&desk, &addresses, "http", "").await?, Proxy::start(&[]).await)
         } else {
-            let pings = "http2_protocol_options: { connection_keepalive: { interval: 5s, timeout: 5s } }";
+            let pings = "http2_protocol_options: { initial_stream_window_size: 65536, \
+                connection_keepalive: { interval: 5s, timeout: 5s } }";
             let text = include_str!("../envoy.yaml").replace("timeout: 3s", "timeout: 0s");
             let text = text.replace("http2_protocol_options: {}", pings);
             (envoy_for(&desk, &text, addresses).await?, Proxy::start(&[("HTTP2", "1")]).await)

@@ -282,6 +282,7 @@ mod tests {
         let fleet = Fleet::attach(&cluster).unwrap();
         let names = Names::new(&fleet);
         let node = LocalNode {
+            leaving: tokio::sync::watch::Sender::default(),
             cluster,
             fleet,
             findings: Findings::default(),
