@@ -395,6 +395,12 @@ impl Snapshot {
         if let Some(slot) = set.choose_working(key, accept, is_set_aside) {
             return Some(slot);
         }
+        // A key draws only its own backend, so the others would get no trial.
+        if key.is_some()
+            && let Some(trial) = set.slots().find(|slot| accept(slot) && slot.count.streak.take_trial(1))
+        {
+            return Some(trial);
+        }
         let set_aside = set.choose(key, accept)?;
         set_aside.count.streak.hurry();
         Some(set_aside)

@@ -187,3 +187,14 @@ fn the_errors_of_one_key_move_only_that_key() {
     pool.pick_by(&keys[1]).unwrap().erred();
     assert!(!is_home(&keys[2]));
 }
+
+#[test]
+fn a_key_that_has_failed_everywhere_finds_the_backend_that_has_recovered() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 2);
+    let pool = fleet.pool("web");
+    let pick = || pool.pick_by("user").unwrap();
+    let home = pick().address();
+    (0..30).for_each(|_| pick().erred());
+    assert!((0..250).any(|_| pick().address() != home));
+}
