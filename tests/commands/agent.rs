@@ -508,7 +508,8 @@ mod slow {
         assert_eq!(desk.ok(&one, &["keys", "orders"]), "1 key of orders\nbackend-3\n");
         assert_eq!(desk.ok(&one, &["keys", "orders", "--prefix", "x"]), "0 keys of orders\n");
         assert!(
-            desk.ok(&one, &["get", "health", "--limit", "1"]).starts_with("1 record of health, and more")
+            desk.fails(&one, &["get", "health", "--limit", "1"], 0)
+                .starts_with("1 record of health, and more")
         );
         assert_eq!(desk.ok(&one, &["remove", "orders", "backend-3"]), "removed orders/backend-3\n");
         assert!(desk.fails(&one, &["remove", "orders", "backend-3"], 1).contains("no such record"));

@@ -220,7 +220,7 @@ impl ModelFleet {
 }
 
 fn cases() -> ProptestConfig {
-    ProptestConfig::with_cases(if crate::dev::cases::all() { 2_000 } else { 64 })
+    crate::dev::cases::proptest(512)
 }
 
 #[test]

@@ -26,7 +26,9 @@ pub(super) async fn ask(agent: &mut Agent, request: &Request) -> Result<(Vec<Val
         }
         sleep(POLL).await;
     }
-    Err(Failure::new("this node has not had its cluster's state yet; try again later, or at another agent"))
+    Err(Failure::new(
+        "this node has not had its cluster's state yet; check that its seeds answer, or ask another agent",
+    ))
 }
 
 fn is_empty(request: &Request, answer: &Value) -> bool {

@@ -1,7 +1,12 @@
 //! A host that shuts down in order is gone. An agent that leaves its balancer running is lost.
 
-use crate::support::balancers::{CONTAINER, Program, has_containers, host::Host};
-use crate::support::{agents::Desk, wait::until};
+use std::process::Stdio;
+
+use crate::support::agents::{Agent, Desk};
+use crate::support::balancers::host::{Host, REST};
+use crate::support::balancers::http::{Client, Load};
+use crate::support::balancers::{CONTAINER, Program, has_containers};
+use crate::support::wait::until;
 
 /// Stops the host's agent, and asserts whether a strict drain at another node succeeds afterwards.
 async fn shut_down(mut host: Host, stops_balancer: bool) {
@@ -66,4 +71,47 @@ async fn the_summary_is_bad_while_every_balancer_is_stopped() {
     let summary = || host.desk.json(host.agent.as_ref().unwrap(), &["top"])["summary"].take();
     until("it has stopped", || summary()["text"].to_string().contains("balancer stopped")).await;
     assert_eq!(summary()["level"], "bad");
+}
+
+/// A further host of the fleet, with its own visitors.
+async fn scale_out(host: &Host, name: &'static str) -> (Program, Agent, Load) {
+    let mut program = Program::haproxy(&host.desk, name, &host.backends).unwrap();
+    let cluster = format!("bind-port = 0\nseeds = [{:?}]", host.agent.as_ref().unwrap().address);
+    host.desk.configure(name, &cluster, &program.table);
+    let agent = host.desk.start_configured(name).await;
+    program.start().await;
+    until("it obeys", || host.desk.run(&agent, &["balancers"], "").out.contains("all answer, obey")).await;
+    let load = Load::paced(REST, || Client::new(name, program.front));
+    until("it serves", || load.answered() > 30).await;
+    (program, agent, load)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn hosts_come_and_go_under_load_during_a_roll() {
+    let Some(mut host) = Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await else {
+        return;
+    };
+    host.start(2).await;
+    host.settle().await;
+    let mut extra = scale_out(&host, "lb-2").await;
+    let deploy = r#"touch "$BACKEND.out"; until [ -e "$BACKEND.done" ]; do sleep 0.1; done"#;
+    let mut command = host.desk.command(&["--socket", "lb-1.sock", "roll", "web-1", "web-2", "--strict"]);
+    command
+        .args(["--run", deploy, "--ready", "true", "--steady", "0"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    let mut roll = host.desk.logged("roll", &mut command);
+    for (backend, newcomer) in host.backends.iter().zip(["lb-3", "lb-4"]) {
+        until("it is deployed", || host.desk.path(&format!("{}.out", backend.name)).exists()).await;
+        let requests = backend.requests();
+        let (mut program, mut agent, load) = std::mem::replace(&mut extra, scale_out(&host, newcomer).await);
+        assert_eq!(load.faults(), [""; 0]);
+        drop(load);
+        program.stop().await;
+        agent.signal("TERM");
+        assert_eq!(agent.ended().await, Some(0));
+        assert_eq!(backend.requests(), requests, "requests to the drained {}", backend.name);
+        host.write(&format!("{}.done", backend.name), "");
+    }
+    assert_eq!(roll.ended().await, Some(0));
 }
