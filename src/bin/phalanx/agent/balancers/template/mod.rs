@@ -315,6 +315,10 @@ impl Program {
         files::create_marker(&self.pending())?;
         let before = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
+        // An nginx that starts later reads this file. The reload cannot wait for an earlier one: with
+        // `master_process off`, nginx always looks as if it were starting.
+        let is_first_start = command.is_some() && self.finder.is_in_first_start();
+        self.missed_reload = is_first_start.then(|| contents.into());
         let begun = clock::now();
         let output = beside(&target, "output");
         let target = target.display();
@@ -329,9 +333,6 @@ impl Program {
             return self.file.put_back(before);
         }
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
-        // Such a reload cannot wait: with `master_process off`, nginx always looks as if it were starting.
-        let is_first_start = command.is_some() && self.finder.is_in_first_start();
-        self.missed_reload = is_first_start.then(|| contents.into());
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.accepting();
         // A command that tolerates a stopped nginx would succeed without reloading it.
