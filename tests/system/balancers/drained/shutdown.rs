@@ -77,8 +77,9 @@ async fn the_summary_is_bad_while_every_balancer_is_stopped() {
 async fn scale_out(host: &Host, name: &'static str) -> (Program, Agent, Load) {
     let mut program = Program::haproxy(&host.desk, name, &host.backends).unwrap();
     let cluster = format!("bind-port = 0\nseeds = [{:?}]", host.agent.as_ref().unwrap().address);
-    host.desk.configure(name, &cluster, &program.table);
-    let agent = host.desk.start_configured(name).await;
+    let node = format!("agent-{name}");
+    host.desk.configure(&node, &cluster, &program.table);
+    let agent = host.desk.start_configured(&node).await;
     program.start().await;
     until("it obeys", || host.desk.run(&agent, &["balancers"], "").out.contains("all answer, obey")).await;
     let load = Load::paced(REST, || Client::new(name, program.front));
