@@ -27,7 +27,7 @@ async fn an_agent_without_state_does_not_say_that_there_is_nothing() {
 async fn a_missing_key_a_cut_list_and_a_text_in_place_of_an_object_are_told_on_standard_error() {
     let desk = Desk::new();
     let agent = desk.start("lb-1", &[]).await;
-    let run = |line: &str| desk.run(&agent, &Vec::from_iter(line.split(' ')), "");
+    let run = |line: &str| desk.run(&agent, &line.split(' ').collect::<Vec<_>>(), "");
     let missing = run("get routes a");
     assert!(missing.code == Some(1) && missing.out.is_empty() && missing.err.contains("no such record"));
     assert_eq!(run(r#"set routes a {"port":1} --json"#).err, "");

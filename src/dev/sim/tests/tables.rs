@@ -92,11 +92,12 @@ impl Fleet {
                 let breaker =
                     Breaker { state: CircuitState::Open, error_rate: 0.5, period, recovered: false };
                 tables.step(now, |fleet, effects| {
-                    fleet.circuits.report(&target, breaker, Some(now + period), &mut effects.circuits)
+                    fleet.circuits.report(&target, breaker, Some(now + period), &mut effects.circuits);
                 });
             }
             5 => {
-                _ = tables.step(now, |fleet, effects| fleet.circuits.withdraw(&target, &mut effects.circuits))
+                _ = tables
+                    .step(now, |fleet, effects| fleet.circuits.withdraw(&target, &mut effects.circuits));
             }
             6 => {
                 let key = key_of(&target, &name_of((world.rng.u64(..), 0)));

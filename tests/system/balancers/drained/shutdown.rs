@@ -73,10 +73,16 @@ async fn the_summary_is_bad_while_every_balancer_is_stopped() {
     assert_eq!(summary()["level"], "bad");
 }
 
+/// Gives the pool `api` a second server, without which a roll would empty it.
+fn widen_api(host: &Host, balancer: &str) {
+    host.edit(&format!("{balancer}.cfg"), "\nbackend api\n", "\nbackend api\n server web-2 @1\n");
+}
+
 /// A further host of the fleet, with its own visitors.
 async fn scale_out(host: &Host, name: &'static str) -> (Program, Agent, Load) {
     let mut program = Program::haproxy(&host.desk, name, &host.backends).unwrap();
     let cluster = format!("bind-port = 0\nseeds = [{:?}]", host.agent.as_ref().unwrap().address);
+    widen_api(host, name);
     let node = format!("agent-{name}");
     host.desk.configure(&node, &cluster, &program.table);
     let agent = host.desk.start_configured(&node).await;
@@ -92,6 +98,7 @@ async fn hosts_come_and_go_under_load_during_a_roll() {
     let Some(mut host) = Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await else {
         return;
     };
+    widen_api(&host, "haproxy");
     host.start(2).await;
     host.settle().await;
     let mut extra = scale_out(&host, "lb-2").await;
