@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_table() {
-        let page = include_str!("../../docs/protocol/state.md");
+        let page = include_str!("../../docs/internals/protocol/state.md");
         let below_head = page.lines().skip_while(|line| !line.starts_with("| type | kind |")).skip(2);
         let rows: Vec<_> = below_head.take_while(|line| line.starts_with('|')).collect();
         let expected: Vec<_> = BuiltIn::ALL.iter().copied().map(in_the_manual).collect();

@@ -136,7 +136,7 @@ fn the_specified_notation_decodes_the_golden_bytes() {
     if !skip::require("python3", "--version") {
         return;
     }
-    let decoder = root().join("docs/protocol/decode.py");
+    let decoder = root().join("docs/internals/protocol/decode.py");
     let output = Command::new("python3").arg(decoder).arg("--golden").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let listing = String::from_utf8(output.stdout).unwrap();

@@ -1,4 +1,7 @@
-"""Measures what an agent costs beside a real HAProxy, a real Envoy and a template. tools/README.md has the method."""
+"""Measures what an agent costs beside a real HAProxy, a real Envoy and a template.
+
+docs/internals/benchmarks.md has the method.
+"""
 
 import argparse
 import http.client

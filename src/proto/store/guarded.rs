@@ -12,7 +12,7 @@ use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
 /// The tombstones of a guarded type that stay at any age. A joiner verifies that many signatures in under two seconds
-/// (tools/README.md has the rate).
+/// (docs/internals/benchmarks.md has the rate).
 const TOMBSTONES_KEPT: usize = 16_384;
 
 /// How a received order compares with the record under its key, whatever the version vector says.

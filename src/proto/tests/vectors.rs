@@ -78,7 +78,7 @@ fn store() -> Store {
 
 #[test]
 fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
-    let page = include_str!("../../../docs/protocol.md");
+    let page = include_str!("../../../docs/internals/protocol.md");
     let key = key_of("edge");
     let (members, store) = (members(), store());
     let steps = |nodes, reach| {
@@ -96,6 +96,6 @@ fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
         steps(5, 4),
         steps(100, 2),
     ] {
-        assert!(page.contains(&format!("| `{value}` |")), "docs/protocol.md lacks {value}");
+        assert!(page.contains(&format!("| `{value}` |")), "docs/internals/protocol.md lacks {value}");
     }
 }

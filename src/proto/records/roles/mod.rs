@@ -1,4 +1,4 @@
-//! Lets only certificates with a grant give orders. `docs/protocol/roles.md` specifies the rules, with their reasons.
+//! Lets only certificates with a grant give orders. `docs/internals/protocol/roles.md` specifies the rules, with their reasons.
 //!
 //! - This file: local writes, and the periodic review.
 //! - `rights`: the grants of each signer.

@@ -1,4 +1,4 @@
-//! Prints a table of `tools/README.md`: one client floods two balancers of each kind, and then a process is killed.
+//! Prints a table of `docs/internals/benchmarks.md`: one client floods two balancers of each kind, and then a process is killed.
 //!
 //! `FLOOD_SECONDS` is the length of each flood. Without it, floods last one second and all kinds run at once, which
 //! tests their behaviour but gives no figures worth quoting.

@@ -161,7 +161,7 @@ def show(name, data):
 
 
 def golden():
-    for line in (HERE / "../../src/wire/golden.txt").read_text().splitlines():
+    for line in (HERE / "../../../src/wire/golden.txt").read_text().splitlines():
         name, code = line.split()
         print(f"# {name}\n{show(name, bytes.fromhex(code))}\n")
 
