@@ -102,6 +102,11 @@ impl StateType {
         self.per_node
     }
 
+    /// Whether phalanx itself writes this type.
+    pub(crate) fn is_built_in(&self) -> bool {
+        BuiltIn::named(self.as_str()).is_some_and(|built_in| built_in.is_per_node() == self.per_node)
+    }
+
     /// Whether phalanx itself uses the name, or may come to use it.
     pub(crate) fn is_reserved(&self) -> bool {
         let name = self.as_str();

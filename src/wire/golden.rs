@@ -219,6 +219,13 @@ fn a_notice_of_a_backlog_keeps_its_bytes() {
 }
 
 #[test]
+fn further_types_keep_their_bytes() {
+    let types = vec![((&crate::StateType::shared("t")).into(), 8)];
+    let bytes = packet(kind::MORE_TYPES, &MoreTypes { types });
+    assert_eq!(bytes[1..], [174, 8, 0x91, 0x91, 0x92, 0x92, 0xa1, b't', 0xc2, 8]);
+}
+
+#[test]
 fn the_messages_without_a_body_keep_their_kinds() {
     let kinds =
         [kind::GONE, kind::DONE, kind::HANDING_OVER, kind::BACKLOG, kind::ACK_LATER, kind::NEEDS_HELP];

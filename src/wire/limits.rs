@@ -8,8 +8,11 @@ use crate::Error;
 pub(crate) const KEY_LEN_MAX: usize = 512;
 /// The longest name of a state type, in bytes.
 pub(crate) const TYPE_LEN_MAX: usize = 64;
-/// The most state types a node stores, however many its peers send.
+/// The most types of programs that a node stores, however many its peers send. Up to 0.1.3 the built-in types count too,
+/// and those releases refuse a longer list of types.
 pub(crate) const TYPES_MAX: usize = 256;
+/// The most types with the built-in ones, which always have room. It leaves some for those of later releases.
+pub(crate) const ALL_TYPES_MAX: usize = TYPES_MAX + 64;
 /// The longest value, in bytes of MessagePack.
 pub(crate) const VALUE_LEN_MAX: usize = 256 * 1024;
 /// How deep arrays and maps of a value may nest.

@@ -77,6 +77,7 @@ pub(crate) mod kind {
     pub(crate) const OVERRULE: u8 = 172;
     /// The `Span` to which a backlog of hand-offs is on its way.
     pub(crate) const IN_TRANSIT: u8 = 173;
+    pub(crate) const MORE_TYPES: u8 = 174;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]
@@ -508,6 +509,12 @@ pub(crate) struct ExchangeOpen {
     pub(crate) types: Vec<(TypeName, u64)>,
     /// Types this node does not keep, which may have changed since the hello.
     pub(crate) disabled: Vec<TypeName>,
+}
+
+/// The digests that do not fit in the [`ExchangeOpen`] before it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MoreTypes {
+    pub(crate) types: Vec<(TypeName, u64)>,
 }
 
 /// A row of the sender's member table.

@@ -105,6 +105,8 @@ async fn a_257th_type_of_state_is_refused_and_the_others_go_on() {
     assert!(output["error"].as_str().unwrap().contains("one more than the 256"), "{output}");
     assert_eq!(write("t255".into())["ok"], true);
     assert!(desk.ok(&one, &["keys"]).starts_with("256 types of state\n"));
+    desk.ok(&one, &["backends", "add", "web-1", "127.0.0.1:1"]);
+    desk.ok(&one, &["drain", "web-1"]);
 }
 
 #[tokio::test]

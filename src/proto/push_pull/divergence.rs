@@ -134,7 +134,7 @@ impl PushPull {
     ) {
         let Some(exchange) = self.exchanges.get_mut(&stream) else { return };
         let Some(open) = &exchange.opened else { return };
-        for (name, theirs) in leases.types.iter().take(limits::TYPES_MAX) {
+        for (name, theirs) in leases.types.iter().take(limits::ALL_TYPES_MAX) {
             let of = StateType::from(name);
             if !of.is_per_node()
                 && store.lease_hash(&of, cx.now.time + STILL).is_some_and(|mine| mine != *theirs)
@@ -305,7 +305,7 @@ impl Protocol {
 /// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its deletion can return like
 /// any other record, and would otherwise differ unnoticed until its end.
 pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
-    let shared = store.types().into_iter().take(limits::TYPES_MAX).filter(|of| !of.is_per_node());
+    let shared = store.types().into_iter().take(limits::ALL_TYPES_MAX).filter(|of| !of.is_per_node());
     let hashes = shared.filter_map(|of| Some(((&of).into(), store.lease_hash(&of, now.time + STILL)?)));
     let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
     if !types.is_empty() {

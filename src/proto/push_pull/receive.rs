@@ -10,8 +10,8 @@ use crate::proto::records::path::RecordPath;
 use crate::proto::records::{intake, stale_state_file::PeerMemory};
 use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
 use crate::wire::{
-    Bygone, CloseCode, Covers, ExchangeOpen, Malformed, ReadRecord, RecordBatch, SignedClaim, SpentDates,
-    StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord, codec, kind, limits, packed,
+    Bygone, CloseCode, Covers, ExchangeOpen, Malformed, MoreTypes, ReadRecord, RecordBatch, SignedClaim,
+    SpentDates, StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord, codec, kind, limits, packed,
 };
 use crate::{NodeId, StateType};
 
@@ -111,6 +111,7 @@ impl Protocol {
         for (kind, body) in parts {
             match kind {
                 kind::OPEN => self.on_open(stream, codec::decode(&body)?)?,
+                kind::MORE_TYPES => self.sync.add_types(stream, codec::decode(&body)?)?,
                 kind::WANTS => self.on_wants(stream, codec::decode(&body)?)?,
                 kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?),
                 kind::FORGET if self.cx.config.roles.is_enforcing() => {} // it has no signature
@@ -359,6 +360,17 @@ impl PushPull {
         // Only the first counts, so that a peer cannot postpone the wants for ever.
         if let Some(exchange) = self.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
             exchange.asks_from = now + wait;
+        }
+    }
+
+    fn add_types(&mut self, stream: StreamId, more: MoreTypes) -> Result<(), Malformed> {
+        let Some(exchange) = self.exchanges.get_mut(&stream) else { return Ok(()) };
+        match &mut exchange.opened {
+            Some(open) if open.types.len() + more.types.len() <= limits::ALL_TYPES_MAX => {
+                open.types.extend(more.types);
+                Ok(())
+            }
+            _ => Err(Malformed("further types without an opening, or too many")),
         }
     }
 

@@ -5,8 +5,9 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, divergence::add_leases, restart_stall_timer};
-use crate::proto::{Context, Io, Member, Output, Protocol, Timer};
-use crate::wire::{ExchangeOpen, Packet, StreamId, SyncStatus, WallClock, kind, limits};
+use crate::proto::{Context, Io, Member, Output, Protocol, Store, Timer};
+use crate::util::cold::ColdSort as _;
+use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
 use crate::{NodeId, StateType};
 
 /// The most frames in flight per exchange. It bounds what the transport buffers; the rest of a delta is not built yet.
@@ -114,19 +115,7 @@ impl Protocol {
         let now = self.cx.now;
         self.retire_if_due();
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        let types = self.store.types();
-        let open = ExchangeOpen {
-            clock: self.store.clock(),
-            members: self.cx.members.hash(),
-            types: types
-                .iter()
-                .take(limits::TYPES_MAX)
-                .map(|state_type| (state_type.into(), self.store.digest(state_type)))
-                .collect(),
-            disabled: self.store.disabled_types(),
-        };
-        let mut packet = Packet::new();
-        packet.push(kind::OPEN, &open);
+        let mut packet = opening(&self.store, self.cx.members.hash());
         if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
@@ -216,4 +205,20 @@ impl Protocol {
             self.cx.io.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }
+}
+
+/// The digests with which an exchange begins.
+fn opening(store: &Store, members: u64) -> Packet {
+    let mut stored = store.types();
+    if stored.len() > limits::TYPES_MAX {
+        stored.cold_sort_by_key(|of| !of.is_built_in()); // a release up to 0.1.3 reads only the first list
+    }
+    let mut types: Vec<_> = stored.iter().map(|of| (of.into(), store.digest(of))).collect();
+    let more = types.split_off(types.len().min(limits::TYPES_MAX));
+    let open = ExchangeOpen { clock: store.clock(), members, types, disabled: store.disabled_types() };
+    let mut packet = Packet::of(kind::OPEN, &open);
+    if !more.is_empty() {
+        packet.push(kind::MORE_TYPES, &MoreTypes { types: more });
+    }
+    packet
 }

@@ -104,17 +104,21 @@ impl Exchange {
         let digests = self.opened.iter().flat_map(|open| &open.types);
         let theirs: BTreeMap<_, _> = digests.map(|(name, digest)| (StateType::from(name), *digest)).collect();
         let mut types = store.types();
-        types.truncate(limits::TYPES_MAX);
+        let new = theirs.keys().filter(|of| !store.has_type(of) && store.is_kept(of));
+        let (built_in, others): (Vec<_>, Vec<_>) = new.cloned().partition(StateType::is_built_in);
+        types.extend(built_in);
         // Stay within the type limit, since the peer may have invented types.
-        let room = limits::TYPES_MAX - types.len();
-        let new = theirs.keys().filter(|of| !types.contains(of) && store.is_kept(of));
-        types.extend(new.take(room).cloned().collect::<Vec<_>>());
+        types.extend(others.into_iter().take(store.room_for_types()));
         types.retain(|of| {
             store.digest(of) != theirs.get(of).copied().unwrap_or(0)
                 || is_doubted(of)
                 || self.comparison.has_differing_leases(of)
                 || !self.unsynced && theirs.contains_key(of) && guesses.has_type(of)
         });
+        // Only a peer that has listed more types is known to accept more.
+        if types.len() > limits::TYPES_MAX && theirs.len() <= limits::TYPES_MAX {
+            types.retain(|of| theirs.contains_key(of));
+        }
         types
     }
 
@@ -221,7 +225,7 @@ impl Exchange {
         let entries = theirs.vectors.len() + theirs.held.len() + theirs.sums.len();
         let types = theirs.types.len().max(self.theirs.digests).max(theirs.compared.len());
         let vectors = entries > ENTRIES_MAX || self.theirs.ranges > RANGES_MAX;
-        if types > limits::TYPES_MAX || vectors || rows > MEMBERS_MAX {
+        if types > limits::ALL_TYPES_MAX || vectors || rows > MEMBERS_MAX {
             return Err(Malformed("wants of more types, sources or members than a cluster may have"));
         }
         Ok(())

@@ -33,7 +33,7 @@ pub(in crate::proto) struct PeerMemory {
 
 impl PeerMemory {
     pub(in crate::proto) fn read(store: &Store, retired: &Retired) -> Self {
-        let types = retired.types.iter().take(limits::TYPES_MAX);
+        let types = retired.types.iter().take(limits::ALL_TYPES_MAX);
         let types = types.filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)));
         Self { types: types.collect(), is_unchecked: retired.is_unchecked }
     }

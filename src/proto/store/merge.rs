@@ -217,7 +217,7 @@ impl Store {
             return false;
         }
         match self.tables.get(state_type) {
-            None => self.tables.len() < limits::TYPES_MAX,
+            None => self.has_room_for_type(state_type),
             Some(table) => table.has_entry(source, epoch) || table.entries() < ENTRIES_MAX,
         }
     }

@@ -223,7 +223,7 @@ impl Store {
 
     /// Restores this epoch's dots of a type that was dropped, because a peer still has them.
     fn recall(&mut self, state_type: &StateType) {
-        if self.seqs.contains_key(state_type) && self.tables.len() < limits::TYPES_MAX {
+        if self.seqs.contains_key(state_type) && self.has_room_for_type(state_type) {
             self.table(state_type);
         }
     }

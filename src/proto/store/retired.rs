@@ -22,7 +22,7 @@ pub(super) fn add_times(retired: &mut SmallMap<StateType, Ranges>, of: &StateTyp
     if let Some((first, (_, last))) = spans.min().zip(oldest_kept) {
         spans.insert_range(first, last);
     }
-    if retired.len() > limits::TYPES_MAX
+    if retired.len() > limits::ALL_TYPES_MAX
         && let Some(oldest) = retired.iter().min_by_key(|(_, spans)| spans.max()).map(|(of, _)| of.clone())
     {
         retired.remove(&oldest);
@@ -74,13 +74,13 @@ mod tests {
         let spans = &retired[&of];
         assert_eq!(spans.len(), SPANS_MAX);
         assert!(spans.contains(10) && spans.contains(17) && !spans.contains(997));
-        for number in 0..limits::TYPES_MAX {
+        for number in 0..limits::ALL_TYPES_MAX {
             add_times(
                 &mut retired,
                 &format!("type-{number}").as_str().into(),
                 &Ranges::from_wire(&[(1, 2)]).unwrap(),
             );
         }
-        assert!(retired.len() == limits::TYPES_MAX && retired.contains_key(&of));
+        assert!(retired.len() == limits::ALL_TYPES_MAX && retired.contains_key(&of));
     }
 }

@@ -46,11 +46,11 @@ impl Store {
                 continue;
             }
             last = Some(state_type);
-            if self.has_type(state_type) {
+            if self.has_type(state_type) || state_type.is_built_in() {
                 continue;
             }
             new.insert(state_type);
-            if self.tables.len() + new.len() > limits::TYPES_MAX {
+            if new.len() > self.room_for_types() {
                 return Err(Error::TooManyTypes {
                     state_type: state_type.to_string(),
                     limit: limits::TYPES_MAX,
@@ -58,6 +58,17 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Whether a type without a table may get one. No program can take the room of a built-in type.
+    pub(super) fn has_room_for_type(&self, state_type: &StateType) -> bool {
+        state_type.is_built_in() || self.room_for_types() > 0
+    }
+
+    /// The number of types that programs may still add.
+    pub(crate) fn room_for_types(&self) -> usize {
+        let taken = self.tables.keys().filter(|of| !of.is_built_in()).count();
+        limits::TYPES_MAX.saturating_sub(taken)
     }
 
     /// Refuses a write while too much is unsent. Urgent records are never refused, and bulk leaves some room to the rest.

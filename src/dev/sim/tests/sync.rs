@@ -48,14 +48,18 @@ fn received(world: &World, node: &NodeId) -> u64 {
 }
 
 #[test]
-fn a_joiner_receives_the_maximum_number_of_types() {
+fn a_joiner_receives_the_maximum_number_of_types_and_the_built_in_ones_beyond_it() {
     seeds(0..1, |world| {
         let nodes = settled(world, 2);
         for number in 0..limits::TYPES_MAX {
             world.broadcast(&nodes[0], &StateType::shared(format!("t{number}")), "k", "v");
         }
         world.run(secs(3));
+        world.broadcast(&nodes[1], &StateType::DRAIN, "web-1", "on");
+        world.run_until(secs(1), |world| world.all_read(&StateType::DRAIN, "web-1", Some("on")));
         let joiner = world.start(1).remove(0);
+        world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
+        assert_eq!(world.process(&joiner).core.state_types().len(), limits::TYPES_MAX + 1);
         world.run_to_agreement(secs(30));
         let last = StateType::shared(format!("t{}", limits::TYPES_MAX - 1));
         assert_eq!(world.text(&joiner, &last, "k").as_deref(), Some("v"));
