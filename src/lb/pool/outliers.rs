@@ -25,11 +25,16 @@ impl Clone for Outliers {
 }
 
 impl Outliers {
+    #[inline]
     pub(super) fn renew(&self, all: &Weighted, near: &Weighted) {
         let revision = revision();
-        if self.revision.load(Relaxed) == revision {
-            return;
+        if self.revision.load(Relaxed) != revision {
+            self.count(all, near, revision);
         }
+    }
+
+    #[cold]
+    fn count(&self, all: &Weighted, near: &Weighted, revision: u64) {
         let Ok(_counting) = self.counting.try_lock() else { return };
         self.first_kept.store(first_kept(all).unwrap_or(0), Relaxed);
         let set_aside = near.slots().filter(|slot| self.is_set_aside(slot, None));
