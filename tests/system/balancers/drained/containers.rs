@@ -1,12 +1,13 @@
 //! Drains where the balancer or the agent runs in a container, or as another user: the set-ups of docs/containers.md.
 
-use std::{fs, net::TcpStream};
+use std::{fs, net::TcpStream, os::unix::fs::PermissionsExt as _};
 
 use super::{
     haproxy::{PLAIN, configured, start},
     old_workers::without_master,
 };
 use crate::support::{
+    agents::Desk,
     balancers::{
         CONTAINER, Program, has_containers,
         host::{Host, REST},
@@ -141,4 +142,40 @@ async fn a_second_nginx_that_the_agent_cannot_tell_from_its_own_is_no_stop() {
     let balancers = || host.desk.run(host.agent.as_ref().unwrap(), &["balancers", "--json"], "").out;
     until("the agent has seen the second nginx", || balancers().contains("pid-file")).await;
     host.is_unknown("web-1", "set `pid-file`");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn doctor_names_a_state_file_that_the_user_of_haproxy_cannot_read() {
+    let Some(mut host) = configured(PLAIN).await.filter(|_| has_containers()) else { return };
+    std::os::unix::fs::chown(host.desk.dir.path(), None, Some(99)).unwrap();
+    fs::set_permissions(host.desk.dir.path(), fs::Permissions::from_mode(0o775)).unwrap();
+    host.program.wrapper = &["setpriv", "--reuid=99", "--regid=99", "--clear-groups"];
+    start(&mut host).await;
+    host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
+    host.drain(&["web-1"], &[0]).await;
+    assert!(!host.doctor().contains("chmod a+r"), "{}", host.doctor());
+    fs::set_permissions(host.desk.path("haproxy.state"), fs::Permissions::from_mode(0o600)).unwrap();
+    assert!(host.doctor().contains("chmod a+r"), "{}", host.doctor());
+}
+
+#[tokio::test]
+async fn as_process_1_the_agent_reaps_the_orphans_of_its_commands() {
+    if !has_containers() {
+        return;
+    }
+    let desk = Desk::new();
+    desk.write("in", "text");
+    // A zombie keeps its entry in /proc.
+    desk.write(
+        "hook",
+        "orphan=$(sleep 0.1 & echo $!); while [ -e /proc/$orphan ]; do sleep 0.1; done; touch reaped",
+    );
+    desk.configure(
+        "pod",
+        "bind-port = 0",
+        "[[template]]\nsource = 'in'\ntarget = 'out'\ncommand = 'sh hook'",
+    );
+    let words = [&CONTAINER[1..], &[env!("CARGO_BIN_EXE_phalanx"), "agent", "--config", "pod.toml"]].concat();
+    let _pod = desk.logged("pod", &mut desk.command_of(CONTAINER[0], &words));
+    until("the orphan is reaped", || desk.path("reaped").exists()).await;
 }

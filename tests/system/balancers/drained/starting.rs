@@ -12,7 +12,11 @@ use super::{
     old_workers::{allow_slow_starts, end_slow_start, without_master},
 };
 use crate::support::{
-    balancers::{Program, host::Host},
+    balancers::{
+        Program,
+        host::{Host, REST},
+        http::Load,
+    },
     process::Process,
     skip::require,
     wait::until,
@@ -22,6 +26,9 @@ const WITH_MASTER: &str = "-W -f haproxy.cfg";
 const WITHOUT_MASTER: &str = "-f haproxy.cfg";
 /// `strace` logs this once a process is paused.
 const PAUSED: &str = "stopped by SIGSTOP";
+/// nginx listens after it has read its files. With `-D`, nginx is the child of the test.
+const PAUSED_AT_LISTEN: [&str; 6] =
+    ["strace", "-D", "-o", "strace.log", "-e", "inject=listen:signal=STOP:when=1"];
 
 /// An HAProxy that forks into the background. It is killed when dropped.
 struct Daemon<'a> {
@@ -164,8 +171,7 @@ async fn drain_across_a_start_of_nginx(table: fn(&str) -> String) {
     host.settle().await;
     host.program.stop().await;
 
-    // nginx listens after it has read its files. With `-D`, nginx is the child of the test.
-    host.program.wrapper = &["strace", "-D", "-o", "strace.log", "-e", "inject=listen:signal=STOP:when=1"];
+    host.program.wrapper = &PAUSED_AT_LISTEN;
     host.program.start().await;
     until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
     host.is_unknown("web-1", "nginx is starting");
@@ -183,4 +189,43 @@ async fn an_nginx_that_is_starting_does_not_count_as_stopped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_reload_command_that_succeeds_while_nginx_is_starting_is_repeated() {
     drain_across_a_start_of_nginx(|table| table.replace("-s reload", "-s reload || true")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_reload_that_meets_the_first_start_of_nginx_is_repeated() {
+    let host = Host::new(|desk, _| Program::nginx(desk)).await;
+    let Some(mut host) = host.filter(|_| require("strace", "-V")) else { return };
+    host.program.table = host.program.table.replace("-s reload", "-s reload; cp upstream.conf reloaded");
+    host.start_agent("").await;
+    add_and_await_reload(&host, 0).await;
+    host.program.wrapper = &PAUSED_AT_LISTEN;
+    host.program.start().await;
+    until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
+    add_and_await_reload(&host, 1).await;
+    host.program.wrapper = &[];
+    host.program.signal("CONT");
+    host.load = Some(Load::paced(REST, || host.client()));
+    host.uses(1).await;
+}
+
+async fn add_and_await_reload(host: &Host, backend: usize) {
+    let backend = &host.backends[backend];
+    let address = backend.address.to_string();
+    host.run(&["backends", "add", backend.name, &address, "--pool", "web"]);
+    until("the command has run", || host.read("reloaded").contains(&address)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_program_that_has_yet_to_write_its_pid_file_does_not_count_as_stopped() {
+    let Some(mut host) = Host::new(|desk, _| Program::caddy(desk)).await else { return };
+    host.program.rename("late-pid");
+    host.program.table =
+        host.program.table.replace("process = 'caddy'", "process = 'late-pid'\npid-file = 'pid'");
+    let without_pid_file = host.program.arguments.clone();
+    host.program.arguments += " --pidfile pid";
+    host.start(2).await;
+    host.settle().await;
+    host.program.arguments = without_pid_file;
+    host.program.restart().await;
+    host.is_unknown("web-1", "is starting");
 }
