@@ -269,6 +269,7 @@ impl Protocol {
         self.unknown.sweep(now.time);
         self.store.collect_guarded(now);
         cleanup::collect_page(&mut self.cx, &mut self.store, &mut self.restored.writes);
+        records::forgotten::drop_ordered(self);
         self.retire_epochs();
         self.renewal.find_outdated(&mut self.cx, &self.store);
         self.lists.sweep(now);

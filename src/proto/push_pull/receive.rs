@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, REFUSED_MAX, restart_stall_timer};
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
+use crate::proto::records::forgotten;
 use crate::proto::records::path::RecordPath;
 use crate::proto::records::{intake, stale_state_file::PeerMemory};
 use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
@@ -313,7 +314,9 @@ impl Protocol {
         let mut vectors = BTreeMap::<StateType, Vector>::new();
         for dots in &covers.vectors {
             let Some((state_type, ranges)) = self.store.kept_dots(dots) else { continue };
-            if self.cx.members.is_beyond_claim(&dots.source, dots.epoch) {
+            if self.cx.members.is_beyond_claim(&dots.source, dots.epoch)
+                || forgotten::is_dropped(self, &dots.state_type, &dots.source, dots.epoch)
+            {
                 continue;
             }
             if self.store.is_crowded() {

@@ -1,7 +1,9 @@
 //! Admits peers' records to the store, whether they came by relay, gossip or push-pull.
 
+use super::forgotten;
 use super::path::RecordPath;
 use crate::proto::{Members, Now, Output, Protocol, Store, store::lamport};
+use crate::types::built_in::BuiltIn;
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
@@ -35,6 +37,9 @@ impl Protocol {
         if self.cx.members.is_beyond_claim(&batch.source, batch.epoch) {
             self.cx.io.counters.records_refused += batch.records.len() as u64;
             self.sync_early(from); // the records may have overtaken the claim
+            return batch.records.iter().map(|record| record.seq).collect();
+        }
+        if forgotten::is_dropped(self, &batch.state_type, &batch.source, batch.epoch) {
             return batch.records.iter().map(|record| record.seq).collect();
         }
         if self.store.is_crowded() {
@@ -82,6 +87,9 @@ impl Protocol {
             });
         }
         self.perform_effects(effects);
+        if outcome.accepted > 0 && batch.state_type.name == BuiltIn::Forget.name() {
+            forgotten::drop_ordered(self);
+        }
         if outcome.rewritten {
             self.note_own_write(&StateType::from(&batch.state_type));
             self.flush_soon();

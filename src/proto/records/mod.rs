@@ -3,6 +3,7 @@
 //! - `writes`: local writes. `registers`: reads, reports of changes, and which records of dead members stay visible.
 //! - `intake`: records from peers. `path`: the ways in which they arrive.
 //! - `retirement`: when ended epochs are forgotten. `cleanup`: the pace of expiry and of tombstone collection.
+//! - `forgotten`: the per-node records of a node that an operator has forgotten.
 //! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this takes.
 //! - `precheck`: the signatures that the host verifies in advance.
@@ -14,6 +15,7 @@
 pub(super) mod cleanup;
 pub(super) mod deferred_writes;
 pub(super) mod expiry_guesses;
+pub(super) mod forgotten;
 pub(super) mod intake;
 pub(super) mod path;
 pub(super) mod precheck;

@@ -14,6 +14,7 @@ mod adoption;
 mod delivery;
 mod delta;
 mod dots;
+mod forgotten;
 mod guarded;
 mod index;
 mod journal;

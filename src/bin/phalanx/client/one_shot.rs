@@ -36,13 +36,13 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
     let mut agent = Agent::connect(socket).await?;
     if let Ask::Forget { node } = ask {
         agent.check_write(FORGETS).await?;
-        // `forget` has one error for all refusals, but an unknown node needs exit code 1.
-        let known: ExplainAnswer = agent.ask_for(&Request::Explain { node: node.clone() }).await?;
-        if known.explanation.is_null() {
-            return Ok(with_backend_hint(&mut agent, node, unknown(node)).await);
-        }
-        // An agent of an earlier release refuses `who`. Any other refusal shows again.
         if agent.ask(&request).await.is_err() {
+            // `forget` has one error for all refusals, but an unknown node needs exit code 1.
+            let known: ExplainAnswer = agent.ask_for(&Request::Explain { node: node.clone() }).await?;
+            if known.explanation.is_null() {
+                return Ok(with_backend_hint(&mut agent, node, unknown(node)).await);
+            }
+            // An agent of an earlier release refuses `who`. Any other refusal shows again.
             agent.ask(&Request::Forget { node: node.clone(), who: String::new() }).await?;
         }
         return report(ask, Vec::new(), Value::Null, None, json);

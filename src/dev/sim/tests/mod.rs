@@ -7,6 +7,7 @@ mod clocks;
 mod closed_ports;
 mod dials;
 mod foreign;
+mod forgotten;
 mod hardship;
 mod hubs;
 mod ledger;

@@ -18,6 +18,7 @@ use std::{collections::BTreeSet, time::Duration};
 use self::{disputes::Disputes, orphans::Orphans, rights::RightsCache, status::PublishedSetting};
 use super::writer_chains::WriterChains;
 use crate::proto::membership::table::stored_claim::chain_hash;
+use crate::proto::records::forgotten;
 use crate::proto::role_rules::permits;
 use crate::proto::{Context, CoreCrypto, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
@@ -88,13 +89,17 @@ impl Protocol {
     pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         let of = BuiltIn::Forget.state_type();
         self.check_grant(&of, now)?;
+        self.enter(now);
+        if forgotten::has_remains(self, node) {
+            return forgotten::order_drop(self, node);
+        }
         let life = self.cx.members.get(node).map(|member| (member.body.epoch, member.body.incarnation));
         self.forget(node, now)?;
         if self.cx.config.roles.is_on() {
             let options = Options { ttl: Some(self.cx.config.dead_node_reclaim), urgent: true };
             self.broadcast(&of, node.as_str(), Value::encode(&life)?, options, now)?;
         }
-        Ok(())
+        forgotten::order_drop(self, node)
     }
 
     /// Judges all signers again, because the certificate, the roots or a revocation list may have changed.
@@ -127,7 +132,9 @@ impl Protocol {
         self.settle_orphans();
         if self.cx.config.roles.is_enforcing() {
             for forget in orders_to_forget(&self.store) {
-                self.forget_member(&forget);
+                if self.forget_member(&forget) {
+                    forgotten::drop_ordered(self);
+                }
             }
         }
         if let Some((of, key, value, options)) = self.guard.setting_to_publish(&self.cx)

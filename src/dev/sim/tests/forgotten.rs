@@ -1,0 +1,75 @@
+//! Tests of the per-node records of forgotten nodes.
+
+use super::{secs, settled};
+use crate::dev::sim::World;
+use crate::{NodeId, StateType};
+
+fn notes() -> StateType {
+    StateType::per_node("notes")
+}
+
+/// Four nodes, each with a note. The checkers are off, since they expect every write to stay.
+fn with_notes() -> (World, Vec<NodeId>) {
+    let mut world = World::for_counting(0);
+    world.settings.dead_node_reclaim = secs(120);
+    let nodes = settled(&mut world, 4);
+    for node in &nodes {
+        world.broadcast(node, &notes(), "k", "v");
+    }
+    world.broadcast(&nodes[3], &StateType::shared("notes"), "k", "shared");
+    world.run(secs(1));
+    (world, nodes)
+}
+
+fn forget(world: &mut World, by: &NodeId, node: &NodeId) -> Result<(), crate::Error> {
+    world.command(world.pid_of(by), |core, now| core.order_forget(node, now))
+}
+
+fn all_count(world: &World, nodes: &[NodeId], count: usize) -> bool {
+    nodes.iter().all(|node| world.process(node).core.states(&notes()).len() == count)
+}
+
+#[test]
+fn forget_drops_the_registers_also_at_a_node_that_was_away_and_keeps_shared_records() {
+    let (mut world, nodes) = with_notes();
+    world.leave(&nodes[3]);
+    world.run(secs(3));
+    world.partition(&[&nodes[..2], &nodes[2..3]]);
+    forget(&mut world, &nodes[0], &nodes[3]).unwrap();
+    world.run_until(secs(1), |world| all_count(world, &nodes[..2], 3));
+    world.run(secs(20));
+    world.heal();
+    world.run_until(secs(30), |world| {
+        assert!(all_count(world, &nodes[..2], 3), "the note has come back");
+        all_count(world, &nodes[..3], 3)
+    });
+    world.run(secs(150));
+    world.start(1);
+    world.run_to_agreement(secs(30));
+    assert!(all_count(&world, &world.live(), 3));
+    assert!(world.all_read(&StateType::shared("notes"), "k", Some("shared")));
+}
+
+#[test]
+fn a_forgotten_node_that_was_only_cut_off_returns_with_its_registers() {
+    let (mut world, nodes) = with_notes();
+    world.partition(&[&nodes[..3], &nodes[3..]]);
+    world.run(secs(30));
+    forget(&mut world, &nodes[0], &nodes[3]).unwrap();
+    world.run_until(secs(1), |world| all_count(world, &nodes[..3], 3));
+    world.heal();
+    world.run_until(secs(15), |world| all_count(world, &nodes, 4));
+}
+
+#[test]
+fn registers_outlast_their_member_until_an_operator_forgets_it() {
+    let (mut world, nodes) = with_notes();
+    world.leave(&nodes[3]);
+    world.run(secs(150));
+    assert_eq!(world.status(&nodes[0], &nodes[3]), None);
+    assert!(all_count(&world, &nodes[..3], 4));
+    forget(&mut world, &nodes[0], &nodes[3]).unwrap();
+    world.run_until(secs(1), |world| all_count(world, &nodes[..3], 3));
+    assert!(forget(&mut world, &nodes[0], &nodes[3]).is_err(), "nothing is left to forget");
+    assert!(forget(&mut world, &nodes[0], &nodes[1]).is_err(), "it is alive");
+}

@@ -1,0 +1,67 @@
+//! Drops the per-node records of a node that an operator has forgotten. No other node can remove them.
+//!
+//! The order is a record, so nodes that are away get it too. While it lasts, and its node is no member, the vector entries
+//! are removed and refused. That deletes nothing at the writer: if it returns with its records, push-pull spreads them again.
+
+use crate::proto::{Members, Protocol, Store};
+use crate::wire::TypeName;
+use crate::{Error, NodeId, Options, StateType, Value, types::built_in::BuiltIn};
+
+static ORDERS: StateType = BuiltIn::Forget.state_type();
+/// Precedes the node's id in a key. No id has a slash, so releases up to 0.1.3 skip the record.
+const PREFIX: &str = "records/";
+
+/// The names of the types to drop, each with the node's last epoch in it.
+type LastEpochs = Vec<(String, u64)>;
+
+/// Whether a node is no member, but has left records that will not go by themselves.
+pub(super) fn has_remains(core: &Protocol, node: &NodeId) -> bool {
+    core.sync_state.is_synced()
+        && core.cx.members.get(node).is_none()
+        && !core.store.lasting_registers(node, core.cx.now).is_empty()
+}
+
+/// Orders all nodes to drop the lasting records of a node, if it has any.
+pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error> {
+    let now = core.cx.now;
+    let types: LastEpochs = core.store.lasting_registers(node, now);
+    if types.is_empty() {
+        return Ok(());
+    }
+    let options = Options { ttl: Some(core.cx.config.dead_node_reclaim), urgent: true };
+    core.broadcast(&ORDERS, &format!("{PREFIX}{node}"), Value::encode(&types)?, options, now)?;
+    drop_ordered(core);
+    Ok(())
+}
+
+/// Obeys the orders. A node that is not synced cannot tell who is a member.
+pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
+    if !core.sync_state.is_synced() {
+        return;
+    }
+    let keys = core.store.live(&ORDERS).map(|(order, _)| order.key);
+    let nodes: Vec<_> = keys.filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok()).collect();
+    for node in nodes {
+        for (name, last) in order_for(&core.cx.members, &core.store, &node).unwrap_or_default() {
+            let dropped = core.store.remove_registers(&StateType::per_node(name), &node, last);
+            core.emit_deleted(dropped);
+        }
+    }
+}
+
+/// Whether an order covers a vector entry, which a peer that has not obeyed it yet must not bring back.
+pub(in crate::proto) fn is_dropped(core: &Protocol, of: &TypeName, source: &NodeId, epoch: u64) -> bool {
+    if !of.per_node {
+        return false;
+    }
+    let order = order_for(&core.cx.members, &core.store, source).unwrap_or_default();
+    order.iter().any(|(name, last)| *name == of.name && epoch <= *last)
+}
+
+fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpochs> {
+    if members.get(node).is_some() {
+        return None;
+    }
+    let (.., order) = store.held(&ORDERS, &format!("{PREFIX}{node}"))?;
+    order.value.decode_compact().ok()
+}
