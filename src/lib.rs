@@ -230,7 +230,7 @@ pub mod for_command {
     pub use crate::{
         driver::discovery::srv::records as dns,
         lb::checks::{BackendCheck, CheckPlan, Probing, no_result, run_checks},
-        lb::{drain::log_standing_drains, fleet::Names, table::changes::follow},
+        lb::{drain::log::log_standing_drains, fleet::Names, table::changes::follow},
     };
 
     /// Waits until the node does not run, or needs a new handle.

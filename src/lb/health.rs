@@ -1,6 +1,14 @@
-//! Shared health checks: each node's reports on a target, and the verdict computed from them.
+//! Shared health checks: a few nodes check each target, and all nodes compute a verdict from their reports.
 //!
-//! `judge` computes verdicts; `duty` decides which nodes check a target.
+//! A program with a pool only needs [`Pool::check_every`](super::Pool::check_every). For checks of your own, take the
+//! [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or attach one alone.
+//!
+//! | to | use |
+//! |---|---|
+//! | run a check when it is this node's turn | [`HealthTable::check_with`] |
+//! | report a result | [`HealthTable::report`] with a [`Health`] |
+//! | read the verdict | [`HealthTable::is_usable`], or [`HealthTable::status`] with its reasons |
+//! | set how many reports take a target out | [`HealthRules`] |
 
 mod duty;
 mod judge;

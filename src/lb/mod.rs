@@ -9,6 +9,16 @@
 //! # }
 //! ```
 //!
+//! | module | job |
+//! |---|---|
+//! | [`pool`] | chooses a backend for each request |
+//! | [`health`] | shares health checks and their results |
+//! | [`drain`] | takes a backend out, and tells you when its last request has ended |
+//! | [`circuit`] | shares circuit breakers within a zone |
+//! | [`conntrack`] | passes a balancer's connections to the others when it dies |
+//! | [`limits`] | holds the whole fleet to one rate, or to one number of open requests |
+//! | [`external`] | reports on a balancer outside the program, as the agent does for HAProxy |
+//!
 //! # Which call to use
 //!
 //! | to | use | which |
@@ -25,9 +35,6 @@
 //! | **ask whether it is in** | [`Fleet::takes_requests`] | combines all of the above, and counts nothing |
 //! | and why not | [`Fleet::view`] | is for people, and too slow for each request |
 //! | by one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | are for programs without a `Fleet`, and know no floor |
-//!
-//! [`Limits`] holds the whole fleet to one rate, and [`LimitRules`] shares which rate applies to which key. [`external`] is for
-//! programs that drive another balancer, as the agent does.
 //!
 //! # The tables
 //!
@@ -72,10 +79,10 @@
 pub(crate) mod backends;
 #[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
 pub(crate) mod checks;
-pub(crate) mod circuit_breaker;
-pub(crate) mod conntrack;
+pub mod circuit;
+pub mod conntrack;
 pub(crate) mod counters;
-pub(crate) mod drain;
+pub mod drain;
 #[cfg(all(feature = "control", unix))]
 pub(crate) mod drain_author;
 mod error_streak;
@@ -87,21 +94,19 @@ pub(crate) mod fleet;
     allow(unreachable_pub, dead_code, reason = "only the agent is outside the crate")
 )]
 pub(crate) mod gauges;
-pub(crate) mod health;
-#[cfg(feature = "tower")]
-mod limit_layer;
+pub mod health;
 #[cfg(feature = "metrics")]
 #[cfg_attr(
     not(feature = "agent"),
     allow(unreachable_pub, dead_code, reason = "only the agent is outside the crate")
 )]
 pub(crate) mod limit_meter;
-pub(crate) mod limits;
+pub mod limits;
 mod list;
 pub(crate) mod live_nodes;
 mod network;
 pub(crate) mod observations;
-mod pool;
+pub mod pool;
 mod record_check;
 pub(crate) mod registers;
 #[cfg(all(feature = "control", unix))]
@@ -114,14 +119,26 @@ mod validate;
 pub(crate) mod views;
 
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::drain::are_apart;
+pub(crate) use self::drain::evidence::are_apart;
 pub use self::{
     backends::{Backend, BackendLabels, Backends},
-    circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
-    conntrack::{Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover},
     counters::{CounterPart, CounterView, Counters},
-    drain::{Drain, DrainRules, DrainState, DrainView, Drains, NodeProgress, Order},
     fleet::{BackendState, BackendView, Fleet, FleetRules, Open},
+    live_nodes::ONLOOKER,
+    network::IpNetwork,
+    steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
+    table::{Change, ChangeStream},
+};
+// The paths that the names of the modules have had since their release. They stay for good.
+#[doc(hidden)]
+pub use self::{
+    circuit::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
+    conntrack::{Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover},
+    drain::{Drain, DrainRules, DrainState, DrainView, Drains, NodeProgress, Order},
+    external::{
+        Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, Evidence,
+        LoadQueries, LoadQuery, PoolMember, PoolServer, service_target,
+    },
     health::{
         CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView,
         Opinion,
@@ -130,17 +147,15 @@ pub use self::{
         Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, LimitUsage,
         Limited, Limits, Rate, client_key,
     },
-    live_nodes::ONLOOKER,
-    network::IpNetwork,
     pool::{NoBackend, Picked, Pool, Upstream},
-    steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
-    table::{Change, ChangeStream},
 };
-// The paths that the names of `external` have had since their release. They stay for good.
+#[cfg(feature = "tower")]
 #[doc(hidden)]
-pub use self::external::{
-    Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, Evidence, LoadQueries,
-    LoadQuery, PoolMember, PoolServer, service_target,
+pub use self::{
+    limits::{LimitLayer, RateLimited},
+    pool::{
+        Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
+    },
 };
 
 pub mod external {
@@ -148,7 +163,7 @@ pub mod external {
     //! [`Fleet::balancer`](super::Fleet::balancer). A program that sends its requests itself needs nothing of this.
 
     pub use super::{
-        drain::{
+        drain::evidence::{
             BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused,
             UnusedCause,
         },
@@ -157,13 +172,6 @@ pub mod external {
         steering::{Evidence, PoolMember},
     };
 }
-#[cfg(feature = "tower")]
-pub use self::{
-    limit_layer::{LimitLayer, RateLimited},
-    pool::{
-        Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
-    },
-};
 
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::limits::rules::normalise as typed_limits;

@@ -1,6 +1,15 @@
 //! Shared connection tracking: each flow has one owner, and passes to another node when the owner dies.
 //!
-//! `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules them.
+//! This is for balancers that forward packets. A [`Conntrack`] is attached alone, and needs no fleet.
+//!
+//! | to | use |
+//! |---|---|
+//! | track a new connection | [`Conntrack::insert`] with a [`FlowKey`] and a [`Flow`] |
+//! | keep it from expiring | [`Conntrack::seen`] |
+//! | find the backend of a connection that began at another node | [`Conntrack::lookup`] |
+//! | learn which connections this node takes over or gives up | [`Conntrack::on_handover`] |
+
+// `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules them.
 
 mod flow;
 mod ownership;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{DrainAnswer, DrainState, DrainView, NodeProgress, open_counts::Locals};
+use super::{DrainState, DrainView, NodeProgress, evidence::DrainAnswer, open_counts::Locals};
 use crate::lb::views::Views;
 use crate::{NodeId, util::debug_log};
 
@@ -111,4 +111,10 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
         }
         DrainAnswer::Open { .. } => Some(OPEN.into()),
     }
+}
+
+/// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
+#[cfg(feature = "agent")]
+pub fn log_standing_drains(drains: &super::Drains) {
+    drains.0.table.act(|logic, _, _| logic.log_waits());
 }

@@ -1,10 +1,20 @@
-//! Shared drains: orders that outlive the node they were given through, and each node's progress with them.
+//! Shared drains: every balancer stops using a backend, and reports when its last request there has ended.
 //!
-//! `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those of the program, and
-//! `evidence` is a balancer's report. `log` explains why a drain waits.
+//! Take the [`Drains`] from [`Fleet::drains`](super::Fleet::drains), or attach them alone. A [`Pool`](super::Pool) obeys
+//! drains and reports its progress by itself.
+//!
+//! | to | use |
+//! |---|---|
+//! | take a backend out | [`Drains::start`] with a [`Drain`] |
+//! | wait for its last request | [`Drains::wait_drained`] |
+//! | put it back | [`Drains::cancel`] |
+//! | obey drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
-mod evidence;
-mod log;
+// `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those of the program, and
+// `evidence` is a balancer's report. `log` explains why a drain waits.
+
+pub(super) mod evidence;
+pub(crate) mod log;
 mod open_counts;
 mod orders;
 mod program;
@@ -17,11 +27,6 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-#[cfg(all(feature = "control", unix))]
-pub(crate) use self::evidence::are_apart;
-pub use self::evidence::{
-    BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused, UnusedCause,
-};
 #[cfg(unix)]
 pub(super) use self::orders::EarlierLoad;
 pub(super) use self::{
@@ -559,12 +564,6 @@ impl Drains {
     pub(super) fn table(&self) -> &AttachedTable<Drained> {
         &self.0.table
     }
-}
-
-/// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
-#[cfg(feature = "agent")]
-pub fn log_standing_drains(drains: &Drains) {
-    drains.0.table.act(|logic, _, _| logic.log_waits());
 }
 
 /// Refuses a local write that the table could not read.

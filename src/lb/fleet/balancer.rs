@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use super::{Inner, LoadQueries};
-use crate::lb::drain::Carried;
+use crate::lb::external::Carried;
 use crate::lb::{BalancerStatus, BalancerView, DrainAnswer, PoolMember};
 
 /// A handle for reporting an external balancer's load: see [`Fleet::balancer`](super::Fleet::balancer). Dropping it

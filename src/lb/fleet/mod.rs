@@ -76,8 +76,8 @@ use super::steering::{Steering, SteeringRules};
 use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
     Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, DrainView,
-    Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends, circuit_breaker, drain,
-    health, validate,
+    Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends, circuit, drain, health,
+    validate,
 };
 use crate::driver::{ANY_RECORD, Driver, Threads, Transition};
 use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
@@ -404,8 +404,7 @@ impl Inner {
 
         let mut feed = Feed::new(&host);
         let health = AttachedTable::attach_in(driver, host.clone(), &mut feed, health::check_record)?;
-        let circuits =
-            AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit_breaker::check_record)?;
+        let circuits = AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit::check_record)?;
         let drains = AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
         let waivers = feed.attach(driver, vec![Steering::WAIVERS], ABSENCE, ANY_RECORD)?;
         let list = AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;

@@ -9,7 +9,7 @@ use super::{gate::RequestGate, log, published::PublishedViews};
 use crate::lb::drain::{Drained, ProgramLoad};
 use crate::lb::table::{Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers};
 use crate::lb::{
-    Backend, Change, CircuitView, DrainView, HealthView, circuit_breaker::Circuits, health::HealthLogic,
+    Backend, Change, CircuitView, DrainView, HealthView, circuit::Circuits, health::HealthLogic,
 };
 use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations};
 use crate::lb::{pool::roster::Rosters, registers::TableWrite};

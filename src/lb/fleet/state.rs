@@ -15,8 +15,7 @@ use crate::lb::health::{HealthLogic, is_service};
 use crate::lb::steering::{Fact, StateInPool, Steering};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
 use crate::lb::{
-    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, backends,
-    circuit_breaker::Circuits,
+    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, backends, circuit::Circuits,
 };
 use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations, registers::TableWrite};
 use crate::{NodeId, StateChange, StateType};

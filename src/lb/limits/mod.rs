@@ -1,19 +1,30 @@
-//! Rate and concurrency limits for the whole fleet. [`keeper`] and [`escrow`] have the protocols, and [`service`] runs them.
+//! Rate and concurrency limits that hold for the whole fleet.
 //!
-//! Tests in `tests/api/tables/limits` hold the bounds that [`Limits`] states:
-//!
-//! - A small limit: `requests_that_wait_get_exactly_the_burst_wherever_they_arrive`.
-//! - A large limit, of whose remainder each of n nodes allows 1/4n without waiting:
-//!   `checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_at_most`.
-//! - A late answer: `a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_its_retry_if_strict`.
-//! - A dead keeper or deputy: `each_crash_halves_what_is_left_until_the_node_returns`.
-//! - A partition: `the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one`.
-//! - The loss of both: `a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten`.
+//! | to | use |
+//! |---|---|
+//! | limit the requests of a key, such as a client | [`Limits`] with a [`Rate`] |
+//! | limit how many of them are open at once | [`Limits`] with a [`Concurrency`] |
+//! | let operators set the rate of each key | [`LimitRules`] |
+//! | apply those rules in a tower service | `LimitLayer`, with the feature `tower` |
+
+// `keeper` and `escrow` have the protocols, and `service` runs them.
+//
+// Tests in `tests/api/tables/limits` hold the bounds that `Limits` states:
+//
+// - A small limit: `requests_that_wait_get_exactly_the_burst_wherever_they_arrive`.
+// - A large limit, of whose remainder each of n nodes allows 1/4n without waiting:
+//   `checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_at_most`.
+// - A late answer: `a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_its_retry_if_strict`.
+// - A dead keeper or deputy: `each_crash_halves_what_is_left_until_the_node_returns`.
+// - A partition: `the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one`.
+// - The loss of both: `a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten`.
 
 mod charge;
 mod clock;
 mod escrow;
 pub(crate) mod keeper;
+#[cfg(feature = "tower")]
+mod layer;
 mod limited_keys;
 mod rate;
 mod registry;
@@ -31,6 +42,8 @@ use tokio::time::timeout;
 
 use self::keeper::store::{Pending, UNDECIDED};
 use self::keeper::{message::BucketName, placement};
+#[cfg(feature = "tower")]
+pub use self::layer::{LimitLayer, RateLimited};
 use self::service::{LimitService, LimitState};
 use self::{charge::shortened, rate::Allowance};
 pub use self::{

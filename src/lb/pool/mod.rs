@@ -1,7 +1,16 @@
-//! The choice of a backend, for programs.
+//! The choice of a backend for each request.
 //!
-//! `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a request. `checks` runs health
-//! checks. `service` does all of it for tower.
+//! [`Fleet::pool`] returns a [`Pool`], which obeys the fleet's list of backends, drains, health checks and circuits.
+//!
+//! | to | use |
+//! |---|---|
+//! | send HTTP requests, with retries | `Pool::client`, with the feature `tower` |
+//! | choose a backend for any other protocol | [`Pool::pick`] |
+//! | keep a session or a cache key on one backend | [`Pool::pick_by`] |
+//! | check the backends' health | [`Pool::check_every`] |
+
+// `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a request. `checks` runs health
+// checks. `service` does all of it for tower.
 
 mod checks;
 mod error_chain;
@@ -24,9 +33,10 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 #[cfg(feature = "tower")]
-pub use self::service::{
-    Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
-};
+pub use self::service::{Http2Client, PoolBody, PoolClient, RequestBody, UpstreamError};
+#[cfg(feature = "tower")]
+#[doc(hidden)]
+pub use self::service::{PoolFuture, PoolLayer, PoolService};
 use self::{
     checks::Probe,
     roster::{PickScope, PoolRoster},

@@ -12,7 +12,7 @@ use super::model::{ModelCluster, ModelNode};
 use crate::{
     Value,
     lb::{
-        circuit_breaker::{Breaker, CircuitRule, CircuitState, Circuits},
+        circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
         counters::Counted,
         drain::{Drain, Drained},

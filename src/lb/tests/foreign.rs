@@ -17,7 +17,7 @@ use super::{
 use crate::{
     StateType, Value,
     lb::{
-        circuit_breaker::{Breaker, CircuitRule, CircuitState, Circuits},
+        circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, Flows},
         counters::Counted,
         drain::{Drain, Drained},

@@ -10,7 +10,7 @@ use super::model::{ModelCluster, id};
 use crate::{
     NodeId, StateChange, StateType, SyncableState, Value,
     lb::{
-        circuit_breaker::{Breaker, CircuitRule, CircuitState, Circuits},
+        circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
         counters::Counted,
         drain::{Drain, DrainState, Drained},

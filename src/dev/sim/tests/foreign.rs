@@ -7,7 +7,7 @@ use crate::{
     Options, StateType, Value,
     dev::sim::{FaultKind, World, seeds},
     lb::{
-        circuit_breaker::{CircuitRule, Circuits},
+        circuit::{CircuitRule, Circuits},
         conntrack::{ConntrackRules, FlowKey, Flows},
         counters::Counted,
         drain::Drained,

@@ -10,7 +10,7 @@ use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{FaultKind, World, fleet::Tables, seeds},
     lb::{
-        circuit_breaker::{Breaker, CircuitState},
+        circuit::{Breaker, CircuitState},
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
         drain::Drain,
         health::{Health, HealthStatus},

@@ -14,7 +14,7 @@ use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 
 pin_project! {
-    /// A body that passes a [`PoolClient`](crate::lb::PoolClient) or a [`PoolLayer`](crate::lb::PoolLayer). A response counts as an
+    /// A body that passes a [`PoolClient`](crate::lb::PoolClient). A response counts as an
     /// open request until its body ends or is dropped. The default is empty. Needs the feature `tower`.
     pub struct PoolBody<B> {
         #[pin]

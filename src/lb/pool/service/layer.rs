@@ -17,6 +17,7 @@ use crate::lb::Pool;
 impl Pool {
     /// Returns a tower layer that sends each request of an HTTP client to a backend of this pool. Needs the feature `tower`.
     /// New programs should use [`client`](Self::client).
+    #[doc(hidden)]
     pub fn layer(&self) -> PoolLayer {
         PoolLayer(Arc::new(self.clone()))
     }

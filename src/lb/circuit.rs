@@ -1,4 +1,14 @@
-//! Shared circuit breakers: a circuit that one balancer opens is open for its whole zone, subject to a rule.
+//! Shared circuit breakers: a circuit that one balancer opens is open in its whole zone.
+//!
+//! A [`Pool`](super::Pool) opens and obeys circuits by itself. For a breaker of your own, take the [`CircuitBreakers`] from
+//! [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
+//!
+//! | to | use |
+//! |---|---|
+//! | stop the requests to a target for a time | [`CircuitBreakers::open`] |
+//! | let one node try it again | [`CircuitBreakers::half_open`], then [`CircuitBreakers::recovered`] |
+//! | ask whether a request may be sent | [`CircuitBreakers::may_pass`] |
+//! | require several balancers to agree | [`CircuitRule`] |
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 

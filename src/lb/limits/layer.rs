@@ -11,9 +11,9 @@ use http::{
 use tower_layer::Layer;
 use tower_service::Service;
 
-#[cfg(feature = "metrics")]
-use super::limit_meter::{CheckOutcome, LimitMeter};
 use super::{Charge, Decision, LimitRules, Limits, Rate};
+#[cfg(feature = "metrics")]
+use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
 
 const LIMIT: &str = "x-ratelimit-limit";
 const REMAINING: &str = "x-ratelimit-remaining";
