@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The type of the list's records.
-pub(super) const TYPE: &str = BuiltIn::Backend.name();
+pub(super) const TYPE: StateType = BuiltIn::Backend.state_type();
 /// The most pools of one backend.
 const OWN_POOLS_MAX: usize = 16;
 
@@ -315,11 +315,7 @@ impl Backends {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(AttachedTable::attach(
-            cluster,
-            SharedList::new(TYPE, cluster.node_id()),
-            check_record,
-        )?)))
+        Ok(Self(Arc::new(AttachedTable::attach(cluster, SharedList::new(cluster.node_id()), check_record)?)))
     }
 
     /// Adds or replaces a backend.
@@ -341,7 +337,7 @@ impl Backends {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let past = self.0.look(|list| list.past(name));
         let stamp = |editor: &mut RecordEditor<'_>| {
-            let last = editor.last_write(&StateType::shared(TYPE), name);
+            let last = editor.last_write(&TYPE, name);
             editor.version_above(past.current(last.as_ref(), self.0.node()).latest(), last.as_ref())
         };
         let version = driver.edit_records(stamp).ok_or(Error::NotRunning)?;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::Serialize;
 
-use super::live_nodes::{Live, Moment};
+use super::live_nodes::Moment;
 use super::registers::{TableWrite, Unreadable, shared_key};
 use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
@@ -17,6 +17,8 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
 
     /// A summary of all entries, which the list keeps up to date.
     type Index: Default + Send + Sync;
+
+    const TYPE: StateType;
 
     /// Reads the record that has won under a name. `is_own` if this node wrote it.
     fn read(record: &SyncableState, is_own: bool, past: &mut Self::Past) -> Result<ReadEntry<Self>, Error>;
@@ -34,11 +36,10 @@ pub(crate) struct ReadEntry<V> {
 impl<V: ListEntry> AttachedTable<SharedList<V>> {
     /// Adds or replaces an entry, which readers see at once.
     pub(super) fn put(&self, name: &str, entry: &impl Serialize) -> Result<(), Error> {
-        let of = self.look(|list| list.state_type.clone());
         let value = Value::encode(entry)?;
         let driver = self.driver().ok_or(Error::NotRunning)?;
         let options = Options { ttl: None, urgent: true };
-        let written = driver.write_record(&of, name, value, options);
+        let written = driver.write_record(&V::TYPE, name, value, options);
         let written = written.ok_or(Error::NotRunning)??;
         self.act(|logic, _, changes| logic.put(&written, changes));
         Ok(())
@@ -60,9 +61,8 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         if self.is_private() {
             return Ok(self.set_private(name, None));
         }
-        let of = self.look(|list| list.state_type.clone());
         let driver = self.driver().ok_or(Error::NotRunning)?;
-        let removed = driver.remove_record(&of, name).ok_or(Error::NotRunning)??;
+        let removed = driver.remove_record(&V::TYPE, name).ok_or(Error::NotRunning)??;
         if let Some(record) = &removed {
             self.act(|logic, _, changes| logic.remove(record, false, changes));
         }
@@ -81,7 +81,6 @@ struct Stored<V: ListEntry> {
 }
 
 pub(crate) struct SharedList<V: ListEntry> {
-    pub(super) state_type: StateType,
     me: NodeId,
     stored: BTreeMap<Arc<str>, Stored<V>>,
     repairs: BTreeMap<String, TableWrite>,
@@ -92,9 +91,8 @@ pub(crate) struct SharedList<V: ListEntry> {
 }
 
 impl<V: ListEntry> SharedList<V> {
-    pub(super) fn new(state_type: &str, me: NodeId) -> Self {
+    pub(super) fn new(me: NodeId) -> Self {
         Self {
-            state_type: StateType::shared(state_type),
             me,
             stored: BTreeMap::new(),
             repairs: BTreeMap::new(),
@@ -139,7 +137,7 @@ impl<V: ListEntry> SharedList<V> {
         self.repairs.remove(&*key);
         if let Some((value, options)) = repair {
             // The next version, so that any write that is on its way wins, and is read here.
-            let state_type = self.state_type.clone();
+            let state_type = V::TYPE;
             let version = Some(record.version.saturating_add(1));
             let write = TableWrite { state_type, key: key.to_string(), value: Some(value), options, version };
             self.repairs.insert(key.to_string(), write);
@@ -187,36 +185,9 @@ impl<V: ListEntry> SharedList<V> {
         V::update_index(&mut self.index, key, self.views.get(key).as_deref(), new.as_ref());
         changes.show(&self.views, key, new);
     }
-}
 
-impl<V: ListEntry> TableLogic for SharedList<V> {
-    type View = V;
-
-    const THREAD: FeedThread = FeedThread::Shared;
-
-    fn types(&self) -> Vec<StateType> {
-        vec![self.state_type.clone()]
-    }
-
-    fn views(&self) -> Arc<Views<V>> {
-        Arc::clone(&self.views)
-    }
-
-    fn on_change(&mut self, change: &StateChange, _: u64, _: Moment, changes: &mut Changes<V>) {
-        match change {
-            StateChange::Put { new, .. } => self.put(new, changes),
-            StateChange::Removed { old } | StateChange::Expired { old } => self.remove(old, true, changes),
-            StateChange::Lagged { .. } => {}
-        }
-    }
-
-    fn set_live(&mut self, _: Arc<Live>, _: Moment, _: &mut Changes<V>) {}
-
-    fn begin_reading(&mut self, _: bool, _: Moment) {
-        self.reading += 1;
-    }
-
-    fn end_reading(&mut self, _: Moment, changes: &mut Changes<V>) {
+    /// Drops the entries that the last full read did not include.
+    fn drop_unseen(&mut self, changes: &mut Changes<V>) {
         let reading = self.reading;
         let gone = self.stored.iter().filter(|(_, stored)| stored.reading != reading);
         let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
@@ -226,8 +197,29 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
             self.show(&key, None, changes);
         }
     }
+}
 
-    fn handle_timeout(&mut self, _: Moment, _: &mut Changes<V>) {}
+impl<V: ListEntry> TableLogic for SharedList<V> {
+    type View = V;
+
+    const THREAD: FeedThread = FeedThread::Shared;
+    const TYPES: &[StateType] = &[V::TYPE];
+
+    fn views(&self) -> Arc<Views<V>> {
+        Arc::clone(&self.views)
+    }
+
+    fn handle(&mut self, input: &FeedInput<'_>, _: Moment, changes: &mut Changes<V>) {
+        match *input {
+            FeedInput::Record(StateChange::Put { new, .. }, _) => self.put(new, changes),
+            FeedInput::Record(StateChange::Removed { old } | StateChange::Expired { old }, _) => {
+                self.remove(old, true, changes);
+            }
+            FeedInput::BeginReading { .. } => self.reading += 1,
+            FeedInput::EndReading(_) => self.drop_unseen(changes),
+            _ => {}
+        }
+    }
 
     fn next_timeout(&self) -> Option<Moment> {
         None
@@ -253,6 +245,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lb::tests::TableInputs as _;
 
     /// An entry whose record always needs a repair.
     #[derive(Clone, PartialEq)]
@@ -261,6 +254,8 @@ mod tests {
     impl ListEntry for Lacking {
         type Past = u8;
         type Index = ();
+
+        const TYPE: StateType = crate::lb::backends::TYPE;
 
         fn update_index((): &mut (), _: &Arc<str>, _: Option<&Self>, _: Option<&Self>) {}
 
@@ -273,7 +268,7 @@ mod tests {
     #[test]
     fn an_entry_that_has_vanished_is_not_repaired() {
         let node = NodeId::new("lb-1").unwrap();
-        let mut list = SharedList::<Lacking>::new("backend", node.clone());
+        let mut list = SharedList::<Lacking>::new(node.clone());
         let mut changes = Changes::new(false);
         let record = SyncableState::new("backend", "web-1", Value::encode(&1_u8).unwrap(), 1, node);
         list.put(&record, &mut changes);

@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, Moment, Sight};
 use super::registers::{NodeReports, Register, Registers, TableWrite};
-use super::table::{Changes, TableLogic};
+use super::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::{NodeId, StateChange, StateType, util::sync::DeferredLogs};
 
@@ -196,20 +196,8 @@ impl<R: ViewRule> Observations<R> {
             self.update_view(&key, changes);
         }
     }
-}
 
-impl<R: ViewRule> TableLogic for Observations<R> {
-    type View = R::View;
-
-    fn types(&self) -> Vec<StateType> {
-        vec![R::TYPE]
-    }
-
-    fn views(&self) -> Arc<Views<R::View>> {
-        Arc::clone(&self.views)
-    }
-
-    fn on_change(&mut self, change: &StateChange, epoch: u64, _: Moment, changes: &mut Changes<R::View>) {
+    fn apply_record(&mut self, change: &StateChange, epoch: u64, changes: &mut Changes<R::View>) {
         let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else { return };
         if let Some(reports) = self.registers.get(&key)
             && let Some(own) = reports.get(&self.live.me)
@@ -220,7 +208,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         self.update_view(&key, changes);
     }
 
-    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<R::View>) {
+    pub(super) fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<R::View>) {
         let mut returned = Vec::new();
         for (node, peer) in &live.nodes {
             let Some(before) = self.live.get(node) else { continue };
@@ -236,17 +224,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         self.process_page(changes); // a small table is done at once
     }
 
-    fn begin_reading(&mut self, is_new: bool, _: Moment) {
-        self.registers.begin_reading(is_new);
-    }
-
-    fn end_reading(&mut self, _: Moment, changes: &mut Changes<R::View>) {
-        for key in self.registers.end_reading() {
-            self.update_view(&key, changes);
-        }
-    }
-
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<R::View>) {
+    fn run_timers(&mut self, now: Moment, changes: &mut Changes<R::View>) {
         self.process_page(changes);
         for key in self.registers.end_own(now) {
             self.update_view(&key, changes);
@@ -255,6 +233,31 @@ impl<R: ViewRule> TableLogic for Observations<R> {
             self.ends.pop_first();
             self.registers.remove(&key, &node);
             self.update_view(&key, changes);
+        }
+    }
+}
+
+impl<R: ViewRule> TableLogic for Observations<R> {
+    type View = R::View;
+
+    const TYPES: &[StateType] = &[R::TYPE];
+
+    fn views(&self) -> Arc<Views<R::View>> {
+        Arc::clone(&self.views)
+    }
+
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<R::View>) {
+        match *input {
+            FeedInput::Record(change, epoch) => self.apply_record(change, epoch, changes),
+            FeedInput::Members(_, live) => self.apply_members(Arc::clone(live), now, changes),
+            FeedInput::BeginReading { is_new, .. } => self.registers.begin_reading(is_new),
+            FeedInput::EndReading(_) => {
+                for key in self.registers.end_reading() {
+                    self.update_view(&key, changes);
+                }
+            }
+            FeedInput::Timeout => self.run_timers(now, changes),
+            FeedInput::Synced | FeedInput::Restored => {}
         }
     }
 

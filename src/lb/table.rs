@@ -54,9 +54,9 @@ impl<H: TableLogic> AttachedTable<H> {
         feed: &mut Feed,
         check: RecordCheck,
     ) -> Result<Self, Error> {
-        let (types, absence) = host.look(|state| (state.table().types(), state.table().absence()));
+        let absence = host.look(|state| state.table().absence());
         Ok(Self {
-            attachment: feed.attach(driver, types, absence, check)?,
+            attachment: feed.attach(driver, H::TYPES, absence, check)?,
             subscribers: host.look(|state| Arc::clone(state.subscribers())),
             views: host.look(|state| state.table().views()),
             node: driver.node_id(),

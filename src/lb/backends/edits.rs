@@ -4,7 +4,7 @@ use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE};
 use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
-use crate::{Error, Options, StateType, util::small_map::SmallMap};
+use crate::{Error, Options, util::small_map::SmallMap};
 
 /// The most entries that commands and sources list: twice the size at which the agent's cost is measured.
 pub(crate) const BACKENDS_MAX: usize = 20_000;
@@ -101,25 +101,24 @@ impl Backends {
 
     fn write_and_note(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let of = StateType::shared(TYPE);
         let pasts: Vec<_> = self.0.look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
         // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.
         let urgent = writes.iter().all(|write| !write.fields.is_empty());
         let write = |editor: &mut RecordEditor<'_>| {
-            editor.check_grant(&of)?;
+            editor.check_grant(&TYPE)?;
             let mut records = Vec::with_capacity(writes.len());
             for (EntryWrite { name, new, fields, .. }, past) in writes.iter().zip(pasts) {
                 if fields.is_empty() {
-                    records.push(editor.remove(&of, name));
+                    records.push(editor.remove(&TYPE, name));
                     continue;
                 }
-                let last = editor.last_write(&of, name);
+                let last = editor.last_write(&TYPE, name);
                 let old = past.current(last.as_ref(), self.0.node());
                 let stamp = editor.version_above(old.latest(), last.as_ref());
                 let (value, options) = old.edited(fields, new, stamp).record()?;
                 // With the next version, a concurrent write of an earlier release wins, and so is seen and merged.
                 let version = last.filter(|last| !last.deleted).map(|last| last.version.saturating_add(1));
-                let mut put = |options| editor.write(&of, name, value.clone(), version, options);
+                let mut put = |options| editor.write(&TYPE, name, value.clone(), version, options);
                 // A backlog refuses no urgent record.
                 records.push(put(Options { urgent, ..options }).or_else(|_| put(options))?);
             }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::listing::{Author, EntryField, EntryOwner, Listing};
 use super::{Backend, or_default};
 use crate::lb::list::{ListEntry, ReadEntry};
-use crate::{Error, NodeId, Options, SyncableState, Value, util::cold::CollectMap as _};
+use crate::{Error, NodeId, Options, StateType, SyncableState, Value, util::cold::CollectMap as _};
 
 /// An entry whose last field was unset stays as a record for this long. A removal would win over concurrent edits.
 const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);
@@ -278,6 +278,8 @@ pub(crate) struct ListSizes {
 impl ListEntry for Backend {
     type Past = EntryPast;
     type Index = ListSizes;
+
+    const TYPE: StateType = super::TYPE;
 
     fn read(record: &SyncableState, is_own: bool, past: &mut EntryPast) -> Result<ReadEntry<Self>, Error> {
         let needs_repair = past.merge(record, is_own)?;

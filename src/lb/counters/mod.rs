@@ -11,11 +11,11 @@ use self::windows::Windows;
 use super::live_nodes::{Live, Moment};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register, TableWrite};
-use super::table::{AttachedTable, Changes, TableLogic};
+use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
 use super::{Change, ChangeStream, record_check, validate};
 use crate::lb::views::Views;
 use crate::{
-    Cluster, Error, NodeId, StateChange, StateType, Subscription, Value,
+    Cluster, Error, NodeId, StateType, Subscription, Value,
     util::{cold::CollectMap as _, sync::DeferredLogs},
 };
 
@@ -151,42 +151,8 @@ impl Counted {
         self.due.remove(&timer);
         true
     }
-}
 
-impl TableLogic for Counted {
-    type View = CounterView;
-
-    fn types(&self) -> Vec<StateType> {
-        self.sums.types()
-    }
-
-    fn views(&self) -> Arc<Views<CounterView>> {
-        self.sums.views()
-    }
-
-    fn on_change(
-        &mut self,
-        change: &StateChange,
-        epoch: u64,
-        now: Moment,
-        changes: &mut Changes<CounterView>,
-    ) {
-        self.sums.on_change(change, epoch, now, changes);
-    }
-
-    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<CounterView>) {
-        self.sums.set_live(live, now, changes);
-    }
-
-    fn begin_reading(&mut self, is_new: bool, now: Moment) {
-        self.sums.begin_reading(is_new, now);
-    }
-
-    fn end_reading(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
-        self.sums.end_reading(now, changes);
-    }
-
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
+    fn share_due(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
         while let Some((_, key)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
             self.due.pop_first();
             self.share(key, now, changes);
@@ -194,7 +160,23 @@ impl TableLogic for Counted {
         if self.windows.batch_due().is_some_and(|due| due <= now) {
             self.share_new(now, changes);
         }
-        self.sums.handle_timeout(now, changes);
+    }
+}
+
+impl TableLogic for Counted {
+    type View = CounterView;
+
+    const TYPES: &[StateType] = &[StateType::COUNTER];
+
+    fn views(&self) -> Arc<Views<CounterView>> {
+        self.sums.views()
+    }
+
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<CounterView>) {
+        if matches!(input, FeedInput::Timeout) {
+            self.share_due(now, changes);
+        }
+        self.sums.handle(input, now, changes);
     }
 
     fn next_timeout(&self) -> Option<Moment> {

@@ -16,7 +16,7 @@ use super::open_counts::Locals;
 use super::{Drain, DrainState, DrainView, NodeProgress, Order, ProgramLoad};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
-use crate::lb::table::{Changes, TableLogic};
+use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::types::drain_key::{key_of, parts_of};
 use crate::{NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _};
@@ -605,34 +605,14 @@ impl Drained {
         view.orders = stored.into_iter().map(|(_, stored)| stored.order.clone()).collect();
         view
     }
-}
 
-/// A node's report, unless it is from an earlier epoch.
-fn current_report<'a>(
-    reports: Option<&'a NodeReports<Progress>>,
-    node: &NodeId,
-    peer: &LiveNode,
-) -> Option<&'a Progress> {
-    let register = reports?.get(node)?;
-    register.is_of(peer).then_some(&register.value)
-}
-
-impl TableLogic for Drained {
-    type View = DrainView;
-
-    fn types(&self) -> Vec<StateType> {
-        vec![StateType::DRAIN, StateType::DRAIN_PROGRESS]
-    }
-
-    fn views(&self) -> Arc<Views<DrainView>> {
-        Arc::clone(&self.views)
-    }
-
-    fn absence(&self) -> Duration {
-        self.absence
-    }
-
-    fn on_change(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<DrainView>) {
+    fn apply_record(
+        &mut self,
+        change: &StateChange,
+        epoch: u64,
+        now: Moment,
+        changes: &mut Changes<DrainView>,
+    ) {
         let Some(record) = change.record() else { return };
         if record.state_type == StateType::DRAIN_PROGRESS {
             match self.progress.on_change(change, epoch, &mut changes.lines) {
@@ -648,24 +628,7 @@ impl TableLogic for Drained {
         }
     }
 
-    fn set_live(&mut self, live: Arc<Live>, _: Moment, changes: &mut Changes<DrainView>) {
-        self.live = live;
-        self.update_all_views(changes);
-    }
-
-    fn begin_reading(&mut self, is_new: bool, _: Moment) {
-        self.reading += 1;
-        self.removed.clear();
-        self.progress.begin_reading(is_new);
-    }
-
-    fn end_reading(&mut self, _: Moment, changes: &mut Changes<DrainView>) {
-        let touched = self.progress.end_reading().into_iter().collect();
-        let reading = self.reading;
-        self.end_orders(|stored| stored.reading != reading, touched, changes);
-    }
-
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
+    fn run_timers(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
         if self.due.is_none_or(|due| now < due) {
             return;
         }
@@ -674,6 +637,52 @@ impl TableLogic for Drained {
         let watched = self.uses.values().copied().filter_map(Use::due);
         let ends = self.orders.values().flat_map(BTreeMap::values).filter_map(|stored| stored.ends);
         self.due = watched.chain(ends).min();
+    }
+}
+
+/// A node's report, unless it is from an earlier epoch.
+fn current_report<'a>(
+    reports: Option<&'a NodeReports<Progress>>,
+    node: &NodeId,
+    peer: &LiveNode,
+) -> Option<&'a Progress> {
+    let register = reports?.get(node)?;
+    register.is_of(peer).then_some(&register.value)
+}
+
+impl TableLogic for Drained {
+    type View = DrainView;
+
+    const TYPES: &[StateType] = &[StateType::DRAIN, StateType::DRAIN_PROGRESS];
+
+    fn views(&self) -> Arc<Views<DrainView>> {
+        Arc::clone(&self.views)
+    }
+
+    fn absence(&self) -> Duration {
+        self.absence
+    }
+
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<DrainView>) {
+        match *input {
+            FeedInput::Record(change, epoch) => self.apply_record(change, epoch, now, changes),
+            FeedInput::Members(_, live) => {
+                self.live = Arc::clone(live);
+                self.update_all_views(changes);
+            }
+            FeedInput::BeginReading { is_new, .. } => {
+                self.reading += 1;
+                self.removed.clear();
+                self.progress.begin_reading(is_new);
+            }
+            FeedInput::EndReading(_) => {
+                let touched = self.progress.end_reading().into_iter().collect();
+                let reading = self.reading;
+                self.end_orders(|stored| stored.reading != reading, touched, changes);
+            }
+            FeedInput::Timeout => self.run_timers(now, changes),
+            FeedInput::Synced | FeedInput::Restored => {}
+        }
     }
 
     fn next_timeout(&self) -> Option<Moment> {

@@ -406,7 +406,7 @@ impl Inner {
         let health = AttachedTable::attach_in(driver, host.clone(), &mut feed, health::check_record)?;
         let circuits = AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit::check_record)?;
         let drains = AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
-        let waivers = feed.attach(driver, vec![Steering::WAIVERS], ABSENCE, ANY_RECORD)?;
+        let waivers = feed.attach(driver, const { &[Steering::WAIVERS] }, ABSENCE, ANY_RECORD)?;
         let list = AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
         feed.start(FeedThread::Shared)?;
         if has_custom_rule {

@@ -24,7 +24,7 @@ impl Fleet {
         let mut gauges = gauges::of_fleet(self);
         gauges.push(gauges::of_set_aside(node, &self.0.requests.rosters.set_aside()));
         if let Some(types) = self.0.driver().and_then(|driver| driver.record_counts()) {
-            let rules = types.get(&rules::TYPE.into()).copied().unwrap_or(0);
+            let rules = types.get(&rules::TYPE).copied().unwrap_or(0);
             gauges.push(FleetGauge::single("phalanx_limit_rules", "Rules of rate limits", rules));
         }
         gauges

@@ -14,9 +14,7 @@ use crate::lb::drain::{Drained, ProgramLoad};
 use crate::lb::health::{HealthLogic, is_service};
 use crate::lb::steering::{Fact, StateInPool, Steering};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
-use crate::lb::{
-    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, backends, circuit::Circuits,
-};
+use crate::lb::{Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, circuit::Circuits};
 use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations, registers::TableWrite};
 use crate::{NodeId, StateChange, StateType};
 
@@ -82,7 +80,7 @@ impl FleetState {
             health,
             circuits: Observations::new(Circuits(circuits), me.clone()),
             drains,
-            list: SharedList::new(backends::TYPE, me.clone()),
+            list: SharedList::new(me.clone()),
             steering,
             rows: BTreeMap::new(),
             fails_open: false,
@@ -93,17 +91,16 @@ impl FleetState {
     }
 
     pub(crate) fn handle(&mut self, input: &FeedInput<'_>, now: Moment, effects: &mut FleetEffects) {
-        let is_for = |of: &StateType| input.state_type().is_none_or(|meant| meant == of);
-        if is_for(&StateType::HEALTH) {
+        if input.is_for(HealthLogic::TYPES) {
             self.health.handle(input, now, &mut effects.health);
         }
-        if is_for(&StateType::CIRCUIT_BREAKER) {
+        if input.is_for(Observations::<Circuits>::TYPES) {
             self.circuits.handle(input, now, &mut effects.circuits);
         }
-        if is_for(&StateType::DRAIN) || is_for(&StateType::DRAIN_PROGRESS) {
+        if input.is_for(Drained::TYPES) {
             self.drains.handle(input, now, &mut effects.drains);
         }
-        if is_for(&self.list.state_type) {
+        if input.is_for(SharedList::<Backend>::TYPES) {
             self.list.handle(input, now, &mut effects.list);
         }
         match input {
@@ -111,7 +108,7 @@ impl FleetState {
             FeedInput::Synced => self.steering.on_synced(now),
             // An agent leaves its balancers as they are until it is synced: they may know better than its file.
             FeedInput::Restored if self.steering.rules.is_program => self.steering.on_synced(now),
-            FeedInput::Record(change, _) if is_for(&Steering::WAIVERS) => {
+            FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
                     self.steering.waive(&record.key, matches!(change, StateChange::Put { .. }), now);
                 }

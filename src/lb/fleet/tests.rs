@@ -107,7 +107,7 @@ impl ModelFleet {
         }
         let entry = Backend { pool: Some("web".into()), ..Backend::at("10.0.0.1:80") };
         for name in BACKENDS {
-            fleet.write(OPERATOR, StateType::shared(backends::TYPE), name, Value::encode(&entry).ok());
+            fleet.write(OPERATOR, backends::TYPE, name, Value::encode(&entry).ok());
         }
         fleet
     }

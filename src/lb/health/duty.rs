@@ -9,9 +9,9 @@ use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView};
 use crate::lb::live_nodes::{ABSENCE, Live, Moment, Sight, chosen, rank};
 use crate::lb::observations::Observations;
 use crate::lb::registers::{Register, TableWrite};
-use crate::lb::table::{Changes, TableLogic};
+use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
-use crate::{NodeId, StateChange, StateType};
+use crate::{NodeId, StateType};
 
 /// How long a node waits for reports on a target from nodes of higher rank, before it concludes that they do not have
 /// it. The lower its own rank, the longer it waits, up to twice as long: otherwise all would check the target at once.
@@ -382,6 +382,31 @@ impl HealthLogic {
             (self.sink)(std::mem::take(&mut self.turned));
         }
     }
+
+    fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<HealthView>) {
+        let is_new = |live: &Live| live.get(&live.me).is_some_and(|me| me.is_recent);
+        let has_settled = is_new(&self.observations.live) && !is_new(&live);
+        let returns = |live: &Live| live.get(&live.me).map_or(0, |me| me.returns);
+        let was_away = returns(&self.observations.live) < returns(&live);
+        self.observations.apply_members(live, now, changes);
+        if was_away {
+            self.mark_outdated(&BTreeSet::new(), changes);
+        }
+        if self.observations.live.sight == Sight::None {
+            self.stopped.get_or_insert((now, BTreeSet::new()));
+        } else if let Some((since, checked)) = self.stopped.take()
+            && now >= since + PATIENCE
+        {
+            self.mark_outdated(&checked, changes); // a start writes all reports again, as if they were new
+        }
+        if has_settled {
+            self.observations.withdraw_earlier_epochs(changes);
+        }
+        self.outdated = self.duties.keys().cloned().collect();
+        self.outdated_since = now;
+        self.succession_until = Some(now + 2 * PATIENCE);
+        self.process_page(now, changes);
+    }
 }
 
 fn is_known(report: &Register<Health>) -> bool {
@@ -407,64 +432,24 @@ impl Duty {
 impl TableLogic for HealthLogic {
     type View = HealthView;
 
-    fn types(&self) -> Vec<StateType> {
-        self.observations.types()
-    }
+    const TYPES: &[StateType] = &[StateType::HEALTH];
 
     fn views(&self) -> Arc<Views<HealthView>> {
         self.observations.views()
     }
 
-    fn on_change(
-        &mut self,
-        change: &StateChange,
-        epoch: u64,
-        now: Moment,
-        changes: &mut Changes<HealthView>,
-    ) {
-        self.observations.on_change(change, epoch, now, changes);
-        if let Some(record) = change.record() {
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<HealthView>) {
+        if let FeedInput::Members(_, live) = *input {
+            self.apply_members(Arc::clone(live), now, changes);
+            return;
+        }
+        self.observations.handle(input, now, changes);
+        if let Some(record) = input.record() {
             self.revise(&record.key, now, changes);
+        } else if matches!(input, FeedInput::Timeout) {
+            self.succession_until.take_if(|until| *until <= now);
+            self.process_page(now, changes);
         }
-    }
-
-    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<HealthView>) {
-        let is_new = |live: &Live| live.get(&live.me).is_some_and(|me| me.is_recent);
-        let has_settled = is_new(&self.observations.live) && !is_new(&live);
-        let returns = |live: &Live| live.get(&live.me).map_or(0, |me| me.returns);
-        let was_away = returns(&self.observations.live) < returns(&live);
-        self.observations.set_live(live, now, changes);
-        if was_away {
-            self.mark_outdated(&BTreeSet::new(), changes);
-        }
-        if self.observations.live.sight == Sight::None {
-            self.stopped.get_or_insert((now, BTreeSet::new()));
-        } else if let Some((since, checked)) = self.stopped.take()
-            && now >= since + PATIENCE
-        {
-            self.mark_outdated(&checked, changes); // a start writes all reports again, as if they were new
-        }
-        if has_settled {
-            self.observations.withdraw_earlier_epochs(changes);
-        }
-        self.outdated = self.duties.keys().cloned().collect();
-        self.outdated_since = now;
-        self.succession_until = Some(now + 2 * PATIENCE);
-        self.process_page(now, changes);
-    }
-
-    fn begin_reading(&mut self, is_new: bool, now: Moment) {
-        self.observations.begin_reading(is_new, now);
-    }
-
-    fn end_reading(&mut self, now: Moment, changes: &mut Changes<HealthView>) {
-        self.observations.end_reading(now, changes);
-    }
-
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<HealthView>) {
-        self.succession_until.take_if(|until| *until <= now);
-        self.observations.handle_timeout(now, changes);
-        self.process_page(now, changes);
     }
 
     fn next_timeout(&self) -> Option<Moment> {

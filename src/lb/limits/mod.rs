@@ -271,7 +271,7 @@ impl Limits {
     /// # Errors
     /// The errors of [`usage`](Self::usage); [`Error::Forbidden`] if this node may not write limit rules.
     pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
-        cluster.check_grant(&crate::StateType::shared(rules::TYPE))?;
+        cluster.check_grant(&rules::TYPE)?;
         charge::inspect(cluster, charge, true).await
     }
 

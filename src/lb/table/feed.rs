@@ -33,7 +33,7 @@ pub(in crate::lb) struct Feed {
 /// A table's claim to its types. The feed ends when the last claim is dropped.
 pub(in crate::lb) struct Attachment {
     host: Arc<AnyHost>,
-    types: Vec<StateType>,
+    types: &'static [StateType],
     pub(super) feeding: Arc<Mutex<()>>,
 }
 
@@ -57,7 +57,7 @@ impl Drop for Attachment {
         }
         drop(attached);
         if let Some(driver) = self.host.link.driver() {
-            driver.detach(&self.types);
+            driver.detach(self.types);
         }
     }
 }
@@ -87,16 +87,16 @@ impl Feed {
     pub(in crate::lb) fn attach(
         &mut self,
         driver: &Arc<Driver>,
-        types: Vec<StateType>,
+        types: &'static [StateType],
         absence: Duration,
         check: RecordCheck,
     ) -> Result<Attachment, Error> {
-        driver.attach(&types, check)?;
+        driver.attach(types, check)?;
         let host = self.host();
-        lock(&host.attached).extend_from_slice(&types);
+        lock(&host.attached).extend_from_slice(types);
         let feeding = Arc::default();
         let mut lane = Lane {
-            types: types.clone(),
+            types,
             streams: types.iter().map(|of| driver.watch_for_table(of, ROOM)).collect(),
             absence,
             feeding: Arc::clone(&feeding),
@@ -187,7 +187,7 @@ impl Feed {
 }
 
 struct Lane {
-    types: Vec<StateType>,
+    types: &'static [StateType],
     streams: Vec<StateStream>,
     absence: Duration,
     feeding: Arc<Mutex<()>>,

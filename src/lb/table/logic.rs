@@ -4,11 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use super::changes::Changes;
 use crate::{
-    StateChange, StateType,
-    lb::views::Views,
+    StateChange, StateType, SyncableState,
     lb::{
         live_nodes::{ABSENCE, Live, Moment},
         registers::TableWrite,
+        views::Views,
     },
     map::link::FeedThread,
 };
@@ -18,10 +18,12 @@ pub(crate) enum FeedInput<'a> {
     /// A change of a record, with the epoch in which its source wrote it.
     Record(&'a StateChange, u64),
     Members(&'a StateType, &'a Arc<Live>),
+    /// A full read of the store begins. A store that `is_new` has lost the table's writes.
     BeginReading {
         of: &'a StateType,
         is_new: bool,
     },
+    /// The full read is over, so the table drops the records that it did not include.
     EndReading(&'a StateType),
     Timeout,
     /// All tables have the cluster's whole state.
@@ -31,12 +33,18 @@ pub(crate) enum FeedInput<'a> {
 }
 
 impl FeedInput<'_> {
-    /// `None` if the input is for all tables.
-    pub(crate) fn state_type(&self) -> Option<&StateType> {
+    pub(in crate::lb) fn record(&self) -> Option<&SyncableState> {
+        if let Self::Record(change, _) = self { change.record() } else { None }
+    }
+
+    /// Whether the input concerns the table that has these types.
+    pub(crate) fn is_for(&self, types: &[StateType]) -> bool {
         match self {
-            Self::Record(change, _) => Some(&change.record()?.state_type),
-            Self::Members(of, _) | Self::BeginReading { of, .. } | Self::EndReading(of) => Some(of),
-            Self::Timeout | Self::Synced | Self::Restored => None,
+            Self::Record(change, _) => {
+                change.record().is_some_and(|record| types.contains(&record.state_type))
+            }
+            Self::Members(of, _) | Self::BeginReading { of, .. } | Self::EndReading(of) => types.contains(of),
+            Self::Timeout | Self::Synced | Self::Restored => true,
         }
     }
 }
@@ -46,10 +54,10 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     /// The value that readers see under a key.
     type View: Clone + Send + Sync + 'static;
 
+    const TYPES: &[StateType];
     /// The thread of a table that is attached alone.
     const THREAD: FeedThread = FeedThread::Own("phalanx-table");
 
-    fn types(&self) -> Vec<StateType>;
     /// The views by key that readers see, if the table has any.
     fn views(&self) -> Arc<Views<Self::View>> {
         Arc::default()
@@ -59,26 +67,7 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
         ABSENCE
     }
 
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<Self::View>) {
-        match *input {
-            FeedInput::Record(change, epoch) => self.on_change(change, epoch, now, changes),
-            FeedInput::Members(_, live) => self.set_live(Arc::clone(live), now, changes),
-            FeedInput::BeginReading { is_new, .. } => self.begin_reading(is_new, now),
-            FeedInput::EndReading(_) => self.end_reading(now, changes),
-            FeedInput::Timeout => self.handle_timeout(now, changes),
-            FeedInput::Synced | FeedInput::Restored => {}
-        }
-    }
-
-    /// Applies a change of a record that its source wrote in `epoch`.
-    fn on_change(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<Self::View>);
-    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<Self::View>);
-    /// Starts a full read of the store. A store that `is_new` has lost this table's writes.
-    fn begin_reading(&mut self, is_new: bool, now: Moment);
-    /// Ends a full read, and drops the records that it did not include.
-    fn end_reading(&mut self, now: Moment, changes: &mut Changes<Self::View>);
-
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<Self::View>);
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<Self::View>);
     fn next_timeout(&self) -> Option<Moment>;
 
     fn has_writes(&self) -> bool;

@@ -13,6 +13,7 @@ use crate::{
         live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
         registers::TableWrite,
         table::TableLogic,
+        tests::TableInputs as _,
     },
 };
 

@@ -25,6 +25,7 @@ use crate::{
         live_nodes::{ABSENCE, Moment},
         observations::Observations,
         table::TableLogic,
+        tests::TableInputs as _,
     },
 };
 

@@ -12,6 +12,7 @@ use crate::{
         conntrack::{Claim, ConntrackRules, Flow, Flows},
         live_nodes::{Live, LiveNode, Moment, Sight},
         table::TableLogic,
+        tests::TableInputs as _,
     },
 };
 

@@ -12,6 +12,7 @@ use crate::{
     lb::{
         live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
         table::{Changes, TableLogic},
+        tests::TableInputs as _,
     },
     util::small_map::SmallMap,
 };

@@ -56,8 +56,8 @@ fn unreadable_values_are_refused_with_the_expected_format() {
         (StateType::COUNTER, json!(7), r#"{"value":12}"#),
         ("backend".into(), json!("10.0.0.4"), "use ip:port"),
         ("backend".into(), json!({ "address": "10.0.0.4:80", "weight": "high" }), "invalid type"),
-        (rules::TYPE.into(), json!({ "keys": "*", "rate": "100" }), "it has no period"),
-        (rules::TYPE.into(), json!({ "keys": "", "rate": "100/s" }), "1 to 256 bytes"),
+        (rules::TYPE, json!({ "keys": "*", "rate": "100" }), "it has no period"),
+        (rules::TYPE, json!({ "keys": "", "rate": "100/s" }), "1 to 256 bytes"),
         (StateType::DRAIN_PROGRESS, json!([7]), "lb::Drains"),
         (StateType::CONNTRACK, json!({}), "its key is not a flow key"),
     ] {

@@ -18,6 +18,7 @@ use crate::{
         live_nodes::{ABSENCE, Live, LiveNode, Liveness, Moment, Sight, chosen},
         observations::Observations,
         table::{Changes, TableLogic},
+        tests::TableInputs as _,
     },
     types::drain_key::{key_of, name_of},
 };

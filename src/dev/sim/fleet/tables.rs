@@ -145,10 +145,10 @@ impl Tables {
 
     fn feed(&mut self, input: &FeedInput<'_>, now: Moment) {
         self.step(now, |fleet, effects| fleet.handle(input, now, effects));
-        if input.state_type().is_none_or(|of| *of == StateType::COUNTER) {
+        if input.is_for(Counted::TYPES) {
             self.counters.handle(input, now, &mut Changes::new(false));
         }
-        if input.state_type().is_none_or(|of| *of == StateType::CONNTRACK) {
+        if input.is_for(Flows::TYPES) {
             self.flows.handle(input, now, &mut Changes::new(false));
         }
     }

@@ -13,7 +13,7 @@ use crate::{
         drain::Drained,
         health::{HealthRules, Judge},
         observations::Observations,
-        table::{Changes, TableLogic},
+        table::{Changes, FeedInput, TableLogic},
     },
 };
 
@@ -45,9 +45,10 @@ fn values() -> Vec<(StateType, String, Value)> {
 /// Feeds all of `reader`'s records to a table, and returns how many it could not decode.
 fn read<H: TableLogic>(world: &World, reader: &crate::NodeId, mut table: H) -> u64 {
     let mut changes = Changes::new(true);
-    for of in table.types() {
-        for new in world.process(reader).core.states(&of) {
-            table.on_change(&crate::StateChange::Put { new, old: None }, 0, secs(0), &mut changes);
+    for of in H::TYPES {
+        for new in world.process(reader).core.states(of) {
+            let change = crate::StateChange::Put { new, old: None };
+            table.handle(&FeedInput::Record(&change, 0), secs(0), &mut changes);
         }
     }
     table.unreadable()

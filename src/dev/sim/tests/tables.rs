@@ -14,7 +14,7 @@ use crate::{
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
         drain::Drain,
         health::{Health, HealthStatus},
-        table::{Changes, TableLogic as _},
+        table::{Changes, FeedInput, TableLogic as _},
     },
     types::drain_key::{key_of, name_of},
     wire::message::WireRecord,
@@ -141,7 +141,7 @@ fn a_flow_costs_less_than_80_bytes_on_the_wire() {
     flow.packets = 100_000;
     flow.bytes = 150_000_000;
     table.insert(flow_key(40_000), flow, Duration::ZERO, &mut Changes::new(true));
-    table.handle_timeout(secs(1), &mut Changes::new(true));
+    table.handle(&FeedInput::Timeout, secs(1), &mut Changes::new(true));
     let write = table.take_writes(secs(1)).remove(0);
     let record = WireRecord {
         seq: 1_000_000,

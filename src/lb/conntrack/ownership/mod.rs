@@ -15,7 +15,7 @@ use super::work::{FlowTask, PAGE, WorkQueue};
 use super::{ConntrackRules, ConntrackStats, FlowKey, FlowView, Handover, shards::Shards};
 use crate::lb::live_nodes::{Live, LiveNode, Moment};
 use crate::lb::registers::{TableWrite, Unreadable};
-use crate::lb::table::{Changes, TableLogic};
+use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::{NodeId, Options, StateChange, StateType, util::small_map::SmallMap};
 
 /// A claim is written again, if packets were seen, after this part of its time to live.
@@ -97,16 +97,8 @@ impl Flows {
     fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut LocalClaim> {
         self.entries.get_mut(key)?.own.as_mut()
     }
-}
 
-impl TableLogic for Flows {
-    type View = FlowView;
-
-    fn types(&self) -> Vec<StateType> {
-        vec![StateType::CONNTRACK]
-    }
-
-    fn on_change(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<FlowView>) {
+    fn apply_record(&mut self, change: &StateChange, now: Moment, changes: &mut Changes<FlowView>) {
         let Some(record) = change.record() else { return };
         if matches!(change, StateChange::Put { .. }) {
             self.apply_put(record, now, changes);
@@ -124,7 +116,7 @@ impl TableLogic for Flows {
         }
     }
 
-    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<FlowView>) {
+    fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<FlowView>) {
         let old = std::mem::replace(&mut self.live, live);
         self.successors.retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_here));
         // Only nodes with claims matter.
@@ -139,7 +131,7 @@ impl TableLogic for Flows {
         }
     }
 
-    fn begin_reading(&mut self, is_new: bool, now: Moment) {
+    fn begin_full_read(&mut self, is_new: bool, now: Moment) {
         self.linked = true;
         // Removals that are not written yet must still hide the older records.
         let unwritten: BTreeSet<_> = self.work.unwritten().copied().collect();
@@ -158,18 +150,31 @@ impl TableLogic for Flows {
             self.scan.rewrites = true;
         }
     }
+}
 
-    fn end_reading(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
-        self.begin_scan(now);
-        self.scan.sweeps = true;
-        self.process_page(now, changes);
-    }
+impl TableLogic for Flows {
+    type View = FlowView;
 
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
-        self.process_page(now, changes);
-        self.review_due(now, changes);
-        self.work.release(now);
-        self.publish_handovers();
+    const TYPES: &[StateType] = &[StateType::CONNTRACK];
+
+    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<FlowView>) {
+        match *input {
+            FeedInput::Record(change, _) => self.apply_record(change, now, changes),
+            FeedInput::Members(_, live) => self.apply_members(Arc::clone(live), now, changes),
+            FeedInput::BeginReading { is_new, .. } => self.begin_full_read(is_new, now),
+            FeedInput::EndReading(_) => {
+                self.begin_scan(now);
+                self.scan.sweeps = true;
+                self.process_page(now, changes);
+            }
+            FeedInput::Timeout => {
+                self.process_page(now, changes);
+                self.review_due(now, changes);
+                self.work.release(now);
+                self.publish_handovers();
+            }
+            FeedInput::Synced | FeedInput::Restored => {}
+        }
     }
 
     fn next_timeout(&self) -> Option<Moment> {

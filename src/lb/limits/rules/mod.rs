@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The type of the rules' records.
-pub(crate) const TYPE: &str = BuiltIn::LimitRule.name();
+pub(crate) const TYPE: StateType = BuiltIn::LimitRule.state_type();
 /// The longest name or pattern, in bytes.
 const TEXT_LEN_MAX: usize = 256;
 /// Stands for no limit. It is a rate, so that nodes that know no unlimited rules let it outrank wider rules too.
@@ -102,6 +102,8 @@ impl TryFrom<RuleRecord> for LimitRule {
 impl ListEntry for LimitRule {
     type Past = ();
     type Index = Arc<RwLock<RuleIndex>>;
+
+    const TYPE: StateType = TYPE;
 
     fn update_index(index: &mut Self::Index, name: &Arc<str>, _: Option<&Self>, new: Option<&Self>) {
         write(index).set(name, new);
@@ -264,7 +266,7 @@ impl LimitRules {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        let list = SharedList::<LimitRule>::new(TYPE, cluster.node_id());
+        let list = SharedList::<LimitRule>::new(cluster.node_id());
         let index = Arc::clone(&list.index);
         Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list, check_record)?), index })
     }
