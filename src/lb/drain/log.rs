@@ -1,47 +1,23 @@
 //! Logs at `debug` where each drain waits, and why. A mere change in the number of connections makes no line.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use super::{DrainState, DrainView, NodeProgress, evidence::DrainAnswer, open_counts::Locals};
-use crate::lb::views::Views;
-use crate::{NodeId, util::debug_log};
+use crate::NodeId;
 
 const OPEN: &str = "requests or connections are open";
 const LOST: &str = "the node is lost and has never confirmed, which only fails a strict wait";
 
-/// The last logged explanation of each drain in force.
-#[derive(Default)]
-pub(super) struct DrainLog(BTreeMap<Arc<str>, DrainWaits>);
-
+/// The explanation of a drain.
 #[derive(Clone, Default, PartialEq, Eq)]
-struct DrainWaits {
+pub(super) struct DrainWaits {
     state: DrainState,
     /// The reason for the wait at each node, and at each `node/balancer` of this node.
     waits: BTreeMap<String, String>,
 }
 
-impl DrainLog {
-    /// Logs the changes in a target's drain since the last call.
-    pub(super) fn note(&mut self, me: &NodeId, target: &Arc<str>, views: &Views<DrainView>, locals: &Locals) {
-        let old = self.0.remove(target).unwrap_or_default();
-        if !debug_log::is_on() {
-            return;
-        }
-        let view = views.get(target).unwrap_or_default();
-        let new = DrainWaits::of(me, target, &view, locals);
-        if new.state != DrainState::Active {
-            self.0.insert(Arc::clone(target), new.clone());
-        }
-        if new != old {
-            let me = me.clone();
-            let target = Arc::clone(target);
-            debug_log::after_locks(move || new.log_changes(&old, &me, &target, view.open));
-        }
-    }
-}
-
 impl DrainWaits {
-    fn of(me: &NodeId, target: &str, view: &DrainView, locals: &Locals) -> Self {
+    pub(super) fn of(me: &NodeId, target: &str, view: &DrainView, locals: &Locals) -> Self {
         let mut waits = BTreeMap::new();
         for (node, progress) in &view.nodes {
             if view.waiting_for.contains(node) {
@@ -71,7 +47,7 @@ impl DrainWaits {
         Self { state: view.state, waits }
     }
 
-    fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open: u64) {
+    pub(super) fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open: u64) {
         if self.state == DrainState::Active {
             tracing::debug!(target: "phalanx::lb::drain", %node, backend, "a drain was cancelled or has expired");
             return;
@@ -116,5 +92,5 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
 /// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
 #[cfg(feature = "agent")]
 pub fn log_standing_drains(drains: &super::Drains) {
-    drains.0.table.act(|logic, _, _| logic.log_waits());
+    drains.0.table.act(|logic, _, changes| logic.log_all_waits(changes));
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::evidence::are_apart;
-use super::log::DrainLog;
+use super::log::DrainWaits;
 use super::open_counts::Locals;
 use super::{Drain, DrainState, DrainView, NodeProgress, Order, ProgramLoad};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
@@ -19,7 +19,7 @@ use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decod
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::types::drain_key::{key_of, parts_of};
-use crate::{NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _};
+use crate::{NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _, util::debug_log};
 
 /// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers or requests that
 /// would go on without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
@@ -126,7 +126,8 @@ pub(crate) struct Drained {
     unreadable: Unreadable,
     progress: Registers<Progress>,
     views: Arc<Views<DrainView>>,
-    log: DrainLog,
+    /// The last logged explanation of each drain in force.
+    logged: BTreeMap<Arc<str>, DrainWaits>,
 }
 
 /// Interval of reports on remaining connections. Completion is reported at once.
@@ -158,7 +159,7 @@ impl Drained {
             unreadable: Unreadable::default(),
             progress: Registers::new(StateType::DRAIN_PROGRESS, me),
             views: Arc::default(),
-            log: DrainLog::default(),
+            logged: BTreeMap::new(),
         }
     }
 
@@ -260,7 +261,7 @@ impl Drained {
                 self.update_view(&target, changes);
             } else {
                 // A balancer's reason can change while the node's report stays the same.
-                self.log.note(&self.live.me, &target, &self.views, &self.locals);
+                self.log_waits(&target, changes);
             }
         }
     }
@@ -275,7 +276,7 @@ impl Drained {
             return;
         }
         self.earlier = load;
-        for target in self.orders.keys().cloned().collect::<Vec<_>>() {
+        for target in self.targets() {
             let own = self.reported(&target);
             if own.order.is_some() && self.with_earlier(&target, &own) != self.written(&target) {
                 self.report(&target, &own);
@@ -524,21 +525,42 @@ impl Drained {
     fn update_view(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
         changes.show(&self.views, target, new);
-        self.log.note(&self.live.me, target, &self.views, &self.locals);
+        self.log_waits(target, changes);
     }
 
     /// Logs the waits that began while debug lines were off.
     #[cfg(feature = "agent")]
-    pub(super) fn log_waits(&mut self) {
-        for target in self.orders.keys() {
-            self.log.note(&self.live.me, target, &self.views, &self.locals);
+    pub(super) fn log_all_waits(&mut self, changes: &mut Changes<DrainView>) {
+        for target in self.targets() {
+            self.log_waits(&target, changes);
         }
     }
 
+    /// Logs the changes in a target's drain since the last call.
+    fn log_waits(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
+        let old = self.logged.remove(target).unwrap_or_default();
+        if !debug_log::is_on() {
+            return;
+        }
+        let view = self.views.get(target).unwrap_or_default();
+        let new = DrainWaits::of(&self.live.me, target, &view, &self.locals);
+        if view.state != DrainState::Active {
+            self.logged.insert(Arc::clone(target), new.clone());
+        }
+        if new != old {
+            let me = self.live.me.clone();
+            let target = Arc::clone(target);
+            changes.lines.push(move || new.log_changes(&old, &me, &target, view.open));
+        }
+    }
+
+    fn targets(&self) -> Vec<Arc<str>> {
+        self.orders.keys().cloned().collect()
+    }
+
     fn update_all_views(&mut self, changes: &mut Changes<DrainView>) {
-        let targets: Vec<_> = self.orders.keys().cloned().collect();
-        for target in &targets {
-            self.update_view(target, changes);
+        for target in self.targets() {
+            self.update_view(&target, changes);
         }
     }
 

@@ -8,27 +8,22 @@ use crate::lb::table::{HostedState as _, TableHost};
 use crate::util::sync::{DeferredLogs, lock};
 use crate::{Error, driver::Driver, driver::core_clock};
 
-struct Judging {
-    host: Weak<TableHost<RunningFleet>>,
-    /// Locked from the reading of reports until their verdict is shown, so that verdicts keep their order.
-    turn: Mutex<()>,
-}
-
 impl CustomVerdicts {
     pub(super) fn start(driver: &Driver, host: &Arc<TableHost<RunningFleet>>) -> Result<(), Error> {
         if core_clock::paused().is_some() {
             return Ok(()); // no time passes while the rule runs in line
         }
-        let judging = Arc::new(Judging { host: Arc::downgrade(host), turn: Mutex::default() });
+        let fleet = Arc::downgrade(host);
+        let turn = Mutex::default();
+        let judge = Arc::new(move || run_rule(&fleet, &turn));
         let (thread, wakes) = mpsc::sync_channel(1);
         host.act(|fleet, _, _| {
             fleet.state.health.observations.defer_views();
-            let judging = Arc::clone(&judging);
-            fleet.custom_rule = Some(Self { judge: Arc::new(move || judging.judge()), thread });
+            fleet.custom_rule = Some(Self { judge: judge.clone(), thread });
         });
         let serve = move || {
             for () in wakes {
-                judging.judge();
+                judge();
             }
         };
         driver.threads().run("phalanx-rule", serve).map(drop).map_err(|source| Error::NoThread { source })
@@ -47,18 +42,17 @@ impl RunningFleet {
     }
 }
 
-impl Judging {
-    fn judge(&self) {
-        let Some(host) = self.host.upgrade() else { return };
-        let mut lines = DeferredLogs::default();
-        let _turn = lock(&self.turn);
-        let compute = host.act(|fleet, _, _| fleet.state.health.observations.take_deferred());
-        let views = compute(&mut lines);
-        host.act(|fleet, now, lines| {
-            fleet.step(now, lines, |state, effects| {
-                state.health.observations.show_deferred(views, &mut effects.health);
-            });
+/// `turn` is locked from the reading of the reports until their verdicts are published, so that verdicts keep their order.
+fn run_rule(host: &Weak<TableHost<RunningFleet>>, turn: &Mutex<()>) {
+    let Some(host) = host.upgrade() else { return };
+    let mut lines = DeferredLogs::default();
+    let _turn = lock(turn);
+    let compute = host.act(|fleet, _, _| fleet.state.health.observations.take_deferred());
+    let views = compute(&mut lines);
+    host.act(|fleet, now, _| {
+        fleet.step(now, &mut lines, |state, effects| {
+            state.health.observations.show_deferred(views, &mut effects.health);
         });
-        host.link.wake();
-    }
+    });
+    host.link.wake();
 }

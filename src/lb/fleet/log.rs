@@ -2,9 +2,15 @@
 
 use super::{state::FleetState, view::BackendStanding};
 use crate::lb::{BackendState, BackendView, Hold};
-use crate::{NodeId, util::debug_log};
+use crate::{NodeId, util::debug_log, util::sync::DeferredLogs};
 
-pub(super) fn note(state: &FleetState, name: &str, old: &BackendStanding, new: &BackendStanding) {
+pub(super) fn note(
+    state: &FleetState,
+    name: &str,
+    old: &BackendStanding,
+    new: &BackendStanding,
+    lines: &mut DeferredLogs<'_>,
+) {
     if !debug_log::is_on() {
         return;
     }
@@ -14,7 +20,7 @@ pub(super) fn note(state: &FleetState, name: &str, old: &BackendStanding, new: &
     }
     let me = state.me.clone();
     let observes = state.steering.rules.observe;
-    debug_log::after_locks(move || log_changes(&me, observes, &views[0], &views[1]));
+    lines.push(move || log_changes(&me, observes, &views[0], &views[1]));
 }
 
 /// A changed reason makes no line, since it has counts.

@@ -80,9 +80,10 @@ impl RunningFleet {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, lines);
         self.state.confirm(&self.requests.program, now, &mut effects);
+        lines.append(std::mem::take(&mut effects.drains.lines)); // the log has a cause before its effect
 
         for (name, old, new) in effects.changed_rows(&self.state) {
-            log::note(&self.state, name, old, &new);
+            log::note(&self.state, name, old, &new, lines);
             self.views.update(&self.state, name, &new);
             let [old, new] = [old, &new].map(|row| row.steered.entry.clone());
             if old != new {

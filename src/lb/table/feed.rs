@@ -12,7 +12,6 @@ use super::{FeedInput, HostedState, TableHost, changes::ROOM, writes::Flush};
 use crate::driver::{Driver, RecordCheck, TableInput};
 use crate::lb::live_nodes::{Live, has_tables};
 use crate::map::link::{FeedThread, Moment, NextTurn};
-use crate::util::debug_log::LogPause;
 use crate::util::sync::{DeferredLogs, lock, try_lock, write};
 use crate::{Error, StateChange, StateStream, StateType};
 
@@ -351,7 +350,6 @@ fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, 
     if changes.is_empty() {
         return;
     }
-    let _pause = LogPause::begin();
     let mut lines = DeferredLogs::default();
     let _no_writes = lock(&host.attached);
     driver.drop_undone_echoes(&mut changes);

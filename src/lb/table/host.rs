@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use super::{Changes, FeedInput, TableLogic, TableSubscribers, writes::Flush};
 use crate::lb::{live_nodes::Moment, registers::TableWrite};
 use crate::util::sync::{DeferredLogs, read, write};
-use crate::{StateType, driver::Driver, map::link::FeedLink, util::debug_log::LogPause};
+use crate::{StateType, driver::Driver, map::link::FeedLink};
 
 /// A state machine with its subscribers. It publishes its changes under the host's lock, which keeps them in order.
 pub(in crate::lb) trait HostedState: Send + Sync + 'static {
@@ -72,7 +72,6 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         &self,
         act: impl FnOnce(&mut S, Moment, &mut DeferredLogs<'static>) -> R,
     ) -> R {
-        let _pause = LogPause::begin();
         let mut lines = DeferredLogs::default();
         let mut state = write(&self.state);
         let before = state.next_timeout();
@@ -92,7 +91,6 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 
     /// Passes an input, and leaves its writes and timers to the feed.
     pub(in crate::lb) fn handle(&self, input: &FeedInput<'_>) {
-        let _pause = LogPause::begin();
         let mut lines = DeferredLogs::default();
         write(&self.state).handle(input, self.link.now(), &mut lines);
     }
