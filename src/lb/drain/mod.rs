@@ -320,7 +320,7 @@ impl Drains {
 
     pub(super) fn prepare(cluster: &Cluster, rules: DrainRules) -> Result<Drained, Error> {
         validate::period("the absence", rules.absence)?;
-        Ok(Drained::new(cluster.node_id(), rules.absence).doubting_leavers(rules.doubts_leavers))
+        Ok(Drained::new(cluster.node_id(), rules))
     }
 
     pub(super) fn new(table: AttachedTable<Drained>, program: Arc<ProgramLoad>) -> Self {

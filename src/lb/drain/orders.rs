@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::evidence::are_apart;
 use super::log::DrainWaits;
 use super::open_counts::Locals;
-use super::{Drain, DrainState, DrainView, NodeProgress, Order, ProgramLoad};
+use super::{Drain, DrainRules, DrainState, DrainView, NodeProgress, Order, ProgramLoad};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
 use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
@@ -95,8 +95,7 @@ impl Use {
 
 pub(crate) struct Drained {
     live: Arc<Live>,
-    absence: Duration,
-    doubts_leavers: bool,
+    rules: DrainRules,
     /// Orders in force, by target and by name.
     orders: BTreeMap<Arc<str>, BTreeMap<String, Stored>>,
     uses: BTreeMap<Arc<str>, Use>,
@@ -136,11 +135,10 @@ const COUNT: Duration = Duration::from_secs(1);
 const SWEEP: Duration = Duration::from_secs(15 * 60);
 
 impl Drained {
-    pub(crate) fn new(me: NodeId, absence: Duration) -> Self {
+    pub(crate) fn new(me: NodeId, rules: DrainRules) -> Self {
         Self {
             live: Arc::new(Live::alone(me.clone())),
-            absence,
-            doubts_leavers: false,
+            rules,
             orders: BTreeMap::new(),
             uses: BTreeMap::new(),
             serves: BTreeSet::new(),
@@ -161,10 +159,6 @@ impl Drained {
             views: Arc::default(),
             logged: BTreeMap::new(),
         }
-    }
-
-    pub(super) fn doubting_leavers(self, doubts_leavers: bool) -> Self {
-        Self { doubts_leavers, ..self }
     }
 
     pub(crate) fn asked(&self) -> Arc<Views<AtomicBool>> {
@@ -441,7 +435,7 @@ impl Drained {
     }
 
     fn first_use(&self, target: &str, now: Moment) -> Use {
-        if self.serves.contains(target) { Use::Has } else { Use::New(now + self.absence / 2) }
+        if self.serves.contains(target) { Use::Has } else { Use::New(now + self.rules.absence / 2) }
     }
 
     fn remove_order(&mut self, key: &str, changes: &mut Changes<DrainView>) {
@@ -482,7 +476,7 @@ impl Drained {
         for (target, used) in due {
             let was_asked = self.take_asked(&target);
             let used = match used {
-                Use::New(_) => Use::Watched(now + self.absence / 2),
+                Use::New(_) => Use::Watched(now + self.rules.absence / 2),
                 _ if was_asked || self.reported(&target) != Progress::default() => Use::Has,
                 _ => Use::HasNot,
             };
@@ -576,8 +570,8 @@ impl Drained {
             let progress = current_report(reports, node, peer).cloned().unwrap_or_default();
             let of_node = current_report(of_nodes, node, peer);
             let of_order = progress.order.as_ref().is_some_and(|order| orders.contains_key(order));
-            let outlasts =
-                (of_order && progress.outlasts) || of_node.map_or(self.doubts_leavers, |own| own.outlasts);
+            let outlasts = (of_order && progress.outlasts)
+                || of_node.map_or(self.rules.doubts_leavers, |own| own.outlasts);
             if peer.standing == Liveness::Left && !outlasts {
                 continue;
             }
@@ -682,7 +676,7 @@ impl TableLogic for Drained {
     }
 
     fn absence(&self) -> Duration {
-        self.absence
+        self.rules.absence
     }
 
     fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<DrainView>) {

@@ -5,31 +5,24 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use hashbrown::HashTable;
 
+use super::BackendState;
 use crate::map::sharded::Sharded;
 
-/// The reason why a backend takes no requests. If several apply, the first counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Exclusion {
-    Drain,
-    Disabled,
-    Circuit,
-    Health,
-}
-
-type Shard = ArcSwap<HashTable<(Arc<str>, Exclusion)>>;
+type Shard = ArcSwap<HashTable<(Arc<str>, BackendState)>>;
 
 /// A change copies its shard.
 #[derive(Default)]
 pub(super) struct RequestGate(Sharded<Shard>);
 
 impl RequestGate {
-    pub(super) fn get(&self, name: &str) -> Option<Exclusion> {
+    /// The reason why a backend takes no requests, if there is one. Every drain counts as `Draining`.
+    pub(super) fn get(&self, name: &str) -> Option<BackendState> {
         let (hash, shard) = self.0.place(name);
         shard.load().find(hash, |(stored, _)| **stored == *name).map(|(_, exclusion)| *exclusion)
     }
 
     /// Call this under the fleet's lock.
-    pub(super) fn set(&self, name: &Arc<str>, exclusion: Option<Exclusion>) {
+    pub(super) fn set(&self, name: &Arc<str>, exclusion: Option<BackendState>) {
         if self.get(name) == exclusion {
             return;
         }
@@ -45,7 +38,7 @@ impl RequestGate {
     }
 
     #[cfg(unix)]
-    pub(super) fn all(&self, wanted: Exclusion) -> std::collections::BTreeSet<Arc<str>> {
+    pub(super) fn all(&self, wanted: BackendState) -> std::collections::BTreeSet<Arc<str>> {
         let shards: Vec<_> = self.0.all().iter().map(ArcSwap::load_full).collect();
         let all = shards.iter().flat_map(|shard| shard.iter());
         all.filter(|(_, exclusion)| *exclusion == wanted).map(|(name, _)| Arc::clone(name)).collect()
@@ -60,13 +53,14 @@ mod tests {
     fn a_backend_is_excluded_until_nothing_speaks_against_it_any_more() {
         let gate = RequestGate::default();
         let names: Vec<Arc<str>> = (0..2_000).map(|number| format!("web-{number}").into()).collect();
-        for (exclusion, drained) in [(Some(Exclusion::Drain), 2_000), (Some(Exclusion::Health), 0), (None, 0)]
+        for (exclusion, drained) in
+            [(Some(BackendState::Draining), 2_000), (Some(BackendState::Down), 0), (None, 0)]
         {
             for name in &names {
                 gate.set(name, exclusion);
             }
             assert!(names.iter().all(|name| gate.get(name) == exclusion));
-            assert_eq!(gate.all(Exclusion::Drain).len(), drained);
+            assert_eq!(gate.all(BackendState::Draining).len(), drained);
             assert_eq!(gate.get("web-2000"), None);
         }
     }

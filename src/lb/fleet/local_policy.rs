@@ -158,7 +158,7 @@ impl Fleet {
         let options = Options { ttl: Some(WAIVER_LASTS), urgent: true };
         let written = driver.write_record(&Steering::WAIVERS, name, value, options);
         written.ok_or(Error::NotRunning)??;
-        self.0.step(|state, now| state.steering.waive(name, true, now));
+        self.0.step(|state, now| state.steering.learn(&name.into(), Fact::Waived(true), now));
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Fleet, gate::Exclusion};
+use super::{BackendState, Fleet};
 use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
@@ -202,8 +202,8 @@ impl Fleet {
             }
         }
         if program.is_counting() {
-            let mut failing = self.0.requests.gate.all(Exclusion::Health);
-            failing.extend(self.0.requests.gate.all(Exclusion::Circuit));
+            let mut failing = self.0.requests.gate.all(BackendState::Down);
+            failing.extend(self.0.requests.gate.all(BackendState::Broken));
             for name in failing {
                 if program.counted(&name).is_some()
                     && let Some(unused) = self.unused_by_program(&name)

@@ -16,7 +16,7 @@ use std::{fs, net::Shutdown, time::Duration};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{Inner, gate::Exclusion};
+use super::{BackendState, Inner};
 use crate::lb::{drain::EarlierLoad, steering::Steering};
 use crate::types::error::OneLine;
 use crate::util::cold::CollectMap as _;
@@ -48,28 +48,18 @@ struct Answer {
 
 /// This process's part in an upgrade. Dropping it ends its thread.
 #[derive(Default)]
-pub(super) enum Succession {
-    #[default]
-    None,
-    Asking {
-        _alive: mpsc::Sender<()>,
-    },
-    Answering {
-        _socket: OldSocket,
-    },
-}
-
-/// The socket of a replaced process.
-pub(super) struct OldSocket {
-    path: PathBuf,
+pub(super) struct Succession {
     alive: Option<mpsc::Sender<()>>,
+    /// The socket on which this process answers, if it was replaced.
+    socket: Option<PathBuf>,
 }
 
-impl Drop for OldSocket {
+impl Drop for Succession {
     fn drop(&mut self) {
         self.alive = None;
-        let _ = UnixStream::connect(&self.path); // wakes the thread
-        let _ = files::remove(&self.path); // otherwise the next process does
+        let Some(socket) = &self.socket else { return };
+        let _ = UnixStream::connect(socket); // wakes the thread
+        let _ = files::remove(socket); // otherwise the next process does
     }
 }
 
@@ -84,7 +74,7 @@ impl Inner {
     }
 
     pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade: &Path) {
-        *lock(&self.succession) = Succession::None;
+        *lock(&self.succession) = Succession::default();
         self.step(|state, _| state.relay(None)); // a failed hand-over has returned the node
         let sockets = old_sockets(upgrade);
         self.note_earlier((!sockets.is_empty()).then(EarlierLoad::new));
@@ -93,7 +83,7 @@ impl Inner {
         }
         let (keep_alive, alive) = mpsc::channel();
         let fleet = Arc::downgrade(self);
-        *lock(&self.succession) = Succession::Asking { _alive: keep_alive };
+        *lock(&self.succession) = Succession { alive: Some(keep_alive), socket: None };
         let started = self.threads.run("phalanx-upgrade", move || keep_asking(&fleet, sockets, &alive));
         if let Err(error) = started {
             self.note_earlier(None);
@@ -121,7 +111,7 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
     while let Some(fleet) = fleet.upgrade() {
         // Before the sync, the question would lack some drains, and the old process would use those backends again.
         if fleet.steering(Steering::has_synced) {
-            let drained = fleet.look(|_| fleet.requests.gate.all(Exclusion::Drain));
+            let drained = fleet.look(|_| fleet.requests.gate.all(BackendState::Draining));
             // This question opens the backends that it does not name, so their earlier counts prove nothing any more.
             load.retain(|name, _| drained.contains(name.as_str()));
             fleet.note_earlier(Some(load));
@@ -179,28 +169,28 @@ fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
 /// The side of the replaced process.
 impl Inner {
     pub(super) fn answer_successors(self: &Arc<Self>, upgrade: &Path) {
-        *lock(&self.succession) = Succession::None;
+        *lock(&self.succession) = Succession::default();
         match self.listen(upgrade) {
-            Ok(socket) => *lock(&self.succession) = Succession::Answering { _socket: socket },
+            Ok(succession) => *lock(&self.succession) = succession,
             Err(error) => warn_of_uncounted_requests(&error),
         }
     }
 
-    fn listen(self: &Arc<Self>, upgrade: &Path) -> io::Result<OldSocket> {
+    fn listen(self: &Arc<Self>, upgrade: &Path) -> io::Result<Succession> {
         let mut path = upgrade.as_os_str().to_owned();
         path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
         let (keep_alive, alive) = mpsc::channel();
-        let socket = OldSocket { path: path.into(), alive: Some(keep_alive) };
-        files::set_mode(&socket.path, 0o600)?;
+        let succession = Succession { alive: Some(keep_alive), socket: Some(path.clone().into()) };
+        files::set_mode(Path::new(&path), 0o600)?;
         // Until now, the umask may have let other users connect.
         listener.set_nonblocking(true)?;
         while listener.accept().is_ok() {}
         listener.set_nonblocking(false)?;
         let fleet = Arc::downgrade(self);
         self.threads.run("phalanx-upgrade", move || keep_answering(&fleet, &listener, &alive))?;
-        Ok(socket)
+        Ok(succession)
     }
 
     fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {

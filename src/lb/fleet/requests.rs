@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
 
-use super::{Fleet, Inner, gate::Exclusion};
+use super::{BackendState, Fleet, Inner};
 use crate::lb::drain::Count;
 use crate::lb::{Breaker, CircuitState};
 
@@ -43,7 +43,7 @@ impl Fleet {
         fleet.requests.program.note_asked();
         fleet.host.catch_up();
         let exclusion = fleet.requests.gate.get(name);
-        if exclusion == Some(Exclusion::Drain) {
+        if exclusion == Some(BackendState::Draining) {
             fleet.drains.note_interest(name);
         }
         exclusion.is_none()
@@ -71,7 +71,7 @@ impl Inner {
 
     /// Called when a backend's count of open requests reaches or leaves zero.
     pub(super) fn note_count(&self, count: &Count) {
-        if self.requests.gate.get(&count.target) == Some(Exclusion::Drain) {
+        if self.requests.gate.get(&count.target) == Some(BackendState::Draining) {
             self.step(|state, _| state.drains.note_locals(Some(&count.target)));
         }
         self.requests.program.forget_if_removed(count);

@@ -110,7 +110,8 @@ impl FleetState {
             FeedInput::Restored if self.steering.rules.is_program => self.steering.on_synced(now),
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
-                    self.steering.waive(&record.key, matches!(change, StateChange::Put { .. }), now);
+                    let is_waived = matches!(change, StateChange::Put { .. });
+                    self.steering.learn(&record.key.as_str().into(), Fact::Waived(is_waived), now);
                 }
             }
             _ => {}

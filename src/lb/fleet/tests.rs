@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use proptest::prelude::*;
 
-use super::{gate::Exclusion, state::FleetEffects, *};
+use super::{state::FleetEffects, *};
 use crate::lb::drain::{Count, Drained};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Sight};
 use crate::lb::table::FeedInput;
@@ -67,7 +67,7 @@ impl Node {
             FloorRules { orders: floor, pools: [("web".into(), floor)].into(), ..FloorRules::default() };
         let steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
         let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
-        let mut drains = Drained::new(id(number), ABSENCE);
+        let mut drains = Drained::new(id(number), DrainRules::default());
         drains.locals.is_fleet = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
@@ -82,7 +82,8 @@ impl Node {
     /// The backends whose drains the node has decided to obey.
     fn obeyed(&self) -> Vec<&'static str> {
         let has_synced = self.fleet.state.steering.has_synced();
-        let is_out = |name: &&str| has_synced && self.fleet.requests.gate.get(name) == Some(Exclusion::Drain);
+        let is_out =
+            |name: &&str| has_synced && self.fleet.requests.gate.get(name) == Some(BackendState::Draining);
         BACKENDS.into_iter().filter(is_out).collect()
     }
 }

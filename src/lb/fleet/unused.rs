@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Fleet, Inner, gate::Exclusion, state::FleetState};
+use super::{BackendState, Fleet, Inner, state::FleetState};
 use crate::lb::external::{BalancerView, Carried, Unused, UnusedCause};
 use crate::lb::live_nodes::Moment;
 use crate::lb::steering::{Fact, StateInPool};
@@ -62,9 +62,9 @@ impl Fleet {
 
     pub(super) fn unused_by_program(&self, name: &str) -> Option<Unused> {
         Some(match self.0.requests.gate.get(name)? {
-            Exclusion::Drain | Exclusion::Disabled => Unused::by_order(),
-            Exclusion::Circuit => Unused::new("", UnusedCause::Failing, "its circuit is open"),
-            Exclusion::Health => Unused::new("", UnusedCause::Failing, "its checks fail"),
+            BackendState::Broken => Unused::new("", UnusedCause::Failing, "its circuit is open"),
+            BackendState::Down => Unused::new("", UnusedCause::Failing, "its checks fail"),
+            _ => Unused::by_order(),
         })
     }
 }

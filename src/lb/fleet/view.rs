@@ -4,7 +4,6 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::gate::Exclusion;
 use crate::lb::{Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold};
 use crate::lb::{health::Judge, pool::roster::PoolStanding, steering::Steered};
 
@@ -99,15 +98,16 @@ impl BackendStanding {
         has_reports || self.drain.is_some() || self.is_listed || self.steered.is_ordered()
     }
 
-    pub(super) const fn refusal(&self) -> Option<Exclusion> {
+    /// The backend's entry in the gate.
+    pub(super) const fn refusal(&self) -> Option<BackendState> {
         if self.is_drained {
-            Some(Exclusion::Drain)
+            Some(BackendState::Draining)
         } else if self.steered.is_disabled {
-            Some(Exclusion::Disabled)
+            Some(BackendState::Disabled)
         } else if self.steered.is_broken {
-            Some(Exclusion::Circuit)
+            Some(BackendState::Broken)
         } else if self.steered.is_down && !self.fails_open {
-            Some(Exclusion::Health)
+            Some(BackendState::Down)
         } else {
             None
         }

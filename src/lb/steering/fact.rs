@@ -11,6 +11,8 @@ use crate::lb::{Backend, CircuitState, CircuitView, DrainView, Health, HealthSta
 pub(crate) enum Fact {
     /// Its entry in the shared list, and the time of the change.
     Listed(Option<Arc<Backend>>, SystemTime),
+    /// Whether it may leave its pools even below their floors.
+    Waived(bool),
     Drain(Option<DrainOrder>),
     Health(Results),
     /// The result of the program's check for one of its pools, which counts there in place of `Health`.

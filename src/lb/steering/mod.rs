@@ -133,6 +133,7 @@ impl Steering {
                 member.listed_at = Some(at);
                 member.resolved_outside = None;
             }
+            Fact::Waived(is_waived) => member.is_waived = is_waived,
             Fact::Drain(drain) => member.drain = drain,
             Fact::Health(health) => member.health = health,
             Fact::PoolCheck(pool, Some(results)) => _ = member.pool_checks.insert(pool, results),
@@ -412,13 +413,6 @@ impl Steering {
         }
         let trusted = tally.trusted(self.health_floor(pool), 0, self.is_frozen());
         servers.iter().map(|server| trusted.excludes(*server)).collect()
-    }
-
-    pub(crate) fn waive(&mut self, name: &str, is_waived: bool, now: Moment) {
-        let name = Arc::from(name);
-        self.members.entry(Arc::clone(&name)).or_default().is_waived = is_waived;
-        self.revise(&name, now);
-        self.settle(now);
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Moment) {

@@ -271,7 +271,7 @@ fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
     assert_eq!(node.ready(), "x");
     node.list('x', None);
     assert_eq!(node.restarted("", "").ready(), "x");
-    node.act(|steering, now| steering.waive("x", true, now));
+    node.act(|steering, now| steering.learn(&"x".into(), Fact::Waived(true), now));
     assert_eq!(node.ready(), "");
 }
 

@@ -15,9 +15,9 @@ use crate::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
         counters::Counted,
-        drain::{Drain, Drained},
+        drain::{Drain, DrainRules, Drained},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
-        live_nodes::{ABSENCE, Moment},
+        live_nodes::Moment,
         observations::Observations,
         table::{Changes, TableLogic},
     },
@@ -226,7 +226,7 @@ proptest! {
 
     #[test]
     fn drains_end_the_same_at_all_and_no_order_is_lost_to_a_cancel_that_had_not_seen_it(steps in steps()) {
-        let mut cluster = ModelCluster::new(NODES, |me| Drained::new(me, ABSENCE));
+        let mut cluster = ModelCluster::new(NODES, |me| Drained::new(me, DrainRules::default()));
         // Every order that was given, by key, and those that some node has cancelled.
         let (given, cancelled) = (std::cell::RefCell::default(), std::cell::RefCell::default());
         play(&mut cluster, &steps, |node, what, key, now| {

@@ -20,9 +20,9 @@ use crate::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, Flows},
         counters::Counted,
-        drain::{Drain, Drained},
+        drain::{Drain, DrainRules, Drained},
         health::{Health, HealthLogic, HealthRules},
-        live_nodes::{ABSENCE, Moment},
+        live_nodes::Moment,
         observations::Observations,
         table::TableLogic,
         tests::TableInputs as _,
@@ -138,14 +138,14 @@ fn orders_to_drain_that_cannot_be_read_are_left_out_counted_and_reported_once_a_
     bad.push(value(&json!({ "proxy_name": 7 })));
     let good = value(&Drain::new("web", "alice", ""));
     let key = order("b", 1);
-    leaves_out(Drained::new(id(0), ABSENCE), (&StateType::DRAIN, &key), &good, &bad, |table| {
+    leaves_out(Drained::new(id(0), DrainRules::default()), (&StateType::DRAIN, &key), &good, &bad, |table| {
         table.view("b").is_some()
     });
 }
 
 #[test]
 fn progress_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
-    let mut table = Drained::new(id(0), ABSENCE);
+    let mut table = Drained::new(id(0), DrainRules::default());
     let given = put(StateType::DRAIN, "b", value(&Drain::new("web", "alice", "")), 1, 1);
     table.on_change(&given, 0, Moment::ZERO, &mut quiet());
     let mut bad = nonsense();
@@ -198,7 +198,7 @@ fn tell<H: TableLogic>(table: &mut H, of: StateType, value: Value) {
 fn a_field_more_than_this_version_knows_is_read_over() {
     let mut health = HealthLogic::new(HealthRules::default(), id(0), Box::new(drop));
     let mut circuits = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
-    let (mut drains, mut counters) = (Drained::new(id(0), ABSENCE), Counted::new(id(0)));
+    let (mut drains, mut counters) = (Drained::new(id(0), DrainRules::default()), Counted::new(id(0)));
     let breaker = Breaker { state: CircuitState::Open, error_rate: 0.5, period: secs(1), recovered: false };
     tell(&mut health, StateType::HEALTH, later(Health::healthy()));
     tell(&mut circuits, StateType::CIRCUIT_BREAKER, later(breaker));

@@ -13,9 +13,9 @@ use crate::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
         counters::Counted,
-        drain::{Drain, DrainState, Drained},
+        drain::{Drain, DrainRules, DrainState, Drained},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
-        live_nodes::{ABSENCE, Live, LiveNode, Liveness, Moment, Sight, chosen},
+        live_nodes::{Live, LiveNode, Liveness, Moment, Sight, chosen},
         observations::Observations,
         table::{Changes, TableLogic},
         tests::TableInputs as _,
@@ -508,7 +508,7 @@ fn a_report_is_withdrawn_when_the_program_stops_asking() {
 
 /// A table of drains at `n0`, of three nodes.
 fn drains() -> Drained {
-    let mut table = Drained::new(id(0), ABSENCE);
+    let mut table = Drained::new(id(0), DrainRules::default());
     table.begin_reading(true, Moment::ZERO);
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
     table

@@ -10,7 +10,7 @@ use crate::{
         circuit::{CircuitRule, Circuits},
         conntrack::{ConntrackRules, FlowKey, Flows},
         counters::Counted,
-        drain::Drained,
+        drain::{DrainRules, Drained},
         health::{HealthRules, Judge},
         observations::Observations,
         table::{Changes, FeedInput, TableLogic},
@@ -79,7 +79,7 @@ fn a_value_that_a_relay_cannot_decode_arrives_unchanged() {
         let unreadable = [
             read(world, between, Observations::new(Judge::new(HealthRules::default()), me())),
             read(world, between, Observations::new(Circuits(CircuitRule::MostSevere), me())),
-            read(world, between, Drained::new(me(), secs(60))),
+            read(world, between, Drained::new(me(), DrainRules::default())),
             read(world, between, Counted::new(me())),
             read(world, between, Flows::new(ConntrackRules::default(), me(), Box::new(drop))),
         ];
