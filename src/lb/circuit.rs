@@ -271,7 +271,9 @@ pub struct CircuitBreakers(pub(super) Arc<AttachedTable<Observations<Circuits>>>
 
 impl fmt::Debug for CircuitBreakers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CircuitBreakers").field("breakers", &self.0.look(Observations::len)).finish()
+        f.debug_struct("CircuitBreakers")
+            .field("breakers", &self.0.look(|logic| logic.registers.len()))
+            .finish()
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
         None
     }
 
-    /// Called when a view is added, changed or removed.
+    /// Called whenever a view was computed, which may equal the old one.
     fn count(&self, _old: Option<&Self::View>, _new: Option<&Self::View>) {}
 }
 
@@ -85,10 +85,6 @@ impl<R: ViewRule> Observations<R> {
 
     pub(crate) fn own(&self, key: &str) -> Option<&R::Value> {
         Some(&self.registers.own(key)?.value)
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.registers.len()
     }
 
     /// Sets this node's report under a key, until `ends`.
@@ -167,14 +163,8 @@ impl<R: ViewRule> Observations<R> {
     }
 
     fn show(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
-        let old = self.views.get(key);
-        if old.as_deref() == new.as_ref() {
-            return;
-        }
-        let new = new.map(Arc::new);
-        self.rules.count(old.as_deref(), new.as_deref());
-        self.views.set(key, new.as_ref());
-        changes.push(key, old, new);
+        self.rules.count(self.views.get(key).as_deref(), new.as_ref());
+        changes.show(&self.views, key, new);
     }
 
     /// The latest possible expiry times of other nodes' reports.
@@ -280,6 +270,6 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     }
 
     fn unreadable(&self) -> u64 {
-        self.registers.unreadable()
+        self.registers.unreadable.count
     }
 }

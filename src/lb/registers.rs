@@ -82,7 +82,7 @@ pub(super) struct Registers<V> {
     linked: bool,
     /// The store has been read up to the initial sync, so no report of an earlier run is still to come.
     is_complete: bool,
-    unreadable: Unreadable,
+    pub(super) unreadable: Unreadable,
 }
 
 /// Decodes a map of named fields. A positional list is refused, since it could match any type.
@@ -148,10 +148,6 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
     }
 
-    pub(super) fn unreadable(&self) -> u64 {
-        self.unreadable.count
-    }
-
     pub(super) fn len(&self) -> usize {
         self.keys.values().map(SmallMap::len).sum()
     }
@@ -199,16 +195,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             return None;
         }
         match decode(&record.value) {
-            Ok(value) => {
-                let register = Register {
-                    version: record.version,
-                    value,
-                    epoch,
-                    is_outdated: false,
-                    reading: self.reading,
-                };
-                Some(self.insert(key, record.source_node.clone(), register))
-            }
+            Ok(value) => Some(self.insert(key, record.source_node.clone(), value, record.version, epoch)),
             Err(error) => {
                 self.unreadable.note(record, error, lines);
                 // The unreadable value still replaces the node's earlier report.
@@ -219,30 +206,24 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// Notes the version that the store assigned to this node's report.
     fn note_version(&mut self, record: &SyncableState) -> Option<Arc<str>> {
-        let (key, _) = self.keys.get_key_value(record.key.as_str())?;
-        let key = Arc::clone(key);
-        self.keys.get_mut(&key)?.get_mut(&self.me)?.version = record.version;
-        Some(key)
+        self.keys.get_mut(record.key.as_str())?.get_mut(&self.me)?.version = record.version;
+        Some(shared_key(&self.keys, &record.key))
     }
 
-    fn insert(&mut self, key: &str, node: NodeId, register: Register<V>) -> Arc<str> {
+    fn insert(&mut self, key: &str, node: NodeId, value: V, version: u64, epoch: u64) -> Arc<str> {
+        let register = Register { version, value, epoch, is_outdated: false, reading: self.reading };
         let key = shared_key(&self.keys, key);
         self.keys.entry(Arc::clone(&key)).or_default().insert(node, register);
         key
     }
 
     pub(super) fn remove(&mut self, key: &str, node: &NodeId) -> Option<Arc<str>> {
-        let (key, registers) = self.keys.get_key_value(key)?;
-        if !registers.contains_key(node) {
-            return None;
+        let registers = self.keys.get_mut(key)?;
+        registers.remove(node)?;
+        if registers.is_empty() {
+            return self.keys.remove_entry(key).map(|(key, _)| key);
         }
-        let key = Arc::clone(key);
-        if registers.len() == 1 {
-            self.keys.remove(&key);
-        } else {
-            self.keys.get_mut(&key)?.remove(node);
-        }
-        Some(key)
+        Some(shared_key(&self.keys, key))
     }
 
     /// Marks the reports of nodes that were declared dead and came back.
@@ -303,14 +284,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         };
         // Store the decoded value, so that times are rounded as on other nodes.
         // The report counts as the latest until the store has given it a version.
-        let register = Register {
-            version: u64::MAX,
-            value: read,
-            epoch: u64::MAX,
-            is_outdated: false,
-            reading: self.reading,
-        };
-        let key = self.insert(key, self.me.clone(), register);
+        let key = self.insert(key, self.me.clone(), read, u64::MAX, u64::MAX);
         self.forget_mine(&key);
         self.withdrawn.remove(&key);
         if let Some(ends) = ends {

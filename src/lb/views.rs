@@ -5,7 +5,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 
-use hashbrown::{HashTable, hash_table::Entry};
+use hashbrown::HashTable;
 
 use crate::map::sharded::Sharded;
 use crate::util::sync::{read, write};
@@ -74,23 +74,12 @@ impl<V> Views<V> {
         }
     }
 
-    /// Replaces a key's view or removes it, and returns the old one.
-    pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) -> Option<Arc<V>> {
+    /// Replaces a key's view, or removes it.
+    pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) {
+        let Some(view) = view else { return self.remove_if(key, |_| true) };
         let (hash, shard) = self.shards.place(key);
-        match (write(shard).entry(hash, has_key(key), |row| self.hash_of(row)), view) {
-            (Entry::Occupied(entry), Some(view)) => {
-                Some(std::mem::replace(&mut entry.into_mut().1, Arc::clone(view)))
-            }
-            (Entry::Occupied(entry), None) => {
-                let ((_, old), _) = entry.remove();
-                Some(old)
-            }
-            (Entry::Vacant(entry), Some(view)) => {
-                entry.insert((Arc::clone(key), Arc::clone(view)));
-                None
-            }
-            (Entry::Vacant(_), None) => None,
-        }
+        let row = (Arc::clone(key), Arc::clone(view));
+        write(shard).entry(hash, has_key(key), |row| self.hash_of(row)).insert(row);
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {

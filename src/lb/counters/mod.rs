@@ -243,7 +243,9 @@ impl Drop for Attached {
 
 impl fmt::Debug for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Counters").field("parts", &self.0.table.look(|logic| logic.sums.len())).finish()
+        f.debug_struct("Counters")
+            .field("parts", &self.0.table.look(|logic| logic.sums.registers.len()))
+            .finish()
     }
 }
 

@@ -718,6 +718,6 @@ impl TableLogic for Drained {
     }
 
     fn unreadable(&self) -> u64 {
-        self.unreadable.count + self.progress.unreadable()
+        self.unreadable.count + self.progress.unreadable.count
     }
 }

@@ -37,8 +37,8 @@ impl Balancer {
 
     /// Edits the balancer's report, as one step of the fleet.
     fn update(&self, edit: impl FnOnce(&mut BalancerView)) {
-        self.fleet.change_locals(|locals| {
-            if let Some(report) = locals.balancers.get_mut(&self.name) {
+        self.fleet.change_reports(|reports| {
+            if let Some(report) = reports.get_mut(&self.name) {
                 edit(Arc::make_mut(report));
             }
         });
@@ -64,11 +64,7 @@ impl Balancer {
 
     /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last report stays.
     pub fn report_part(&self, part: BalancerView) {
-        self.fleet.change_reports(|reports| {
-            if let Some(report) = reports.get_mut(&self.name) {
-                Arc::make_mut(report).amend(part);
-            }
-        });
+        self.update(|balancer| balancer.amend(part));
     }
 
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.

@@ -177,11 +177,6 @@ impl Fleet {
         (servers.collect(), silent)
     }
 
-    /// The servers that these selectors mean at this node's balancers, with all others of the same names.
-    pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
-        self.0.look(|state| state.drains.locals.servers(selectors))
-    }
-
     /// Whether the search for these selectors' servers takes a question to another node.
     pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, selectors: &[String]) -> bool {
         !self.asked_for_servers(cluster, &BalancerRecords::of(cluster, self), selectors).is_empty()

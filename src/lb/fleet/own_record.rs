@@ -219,19 +219,13 @@ impl Fleet {
     fn kept(&self, own: &BalancerRecord) -> BTreeSet<String> {
         let idle = own.exceptions.iter().flat_map(|exceptions| &exceptions.idle);
         let names = idle.filter(|(pool, _)| !own.lacks.contains(*pool)).flat_map(|(_, names)| names);
-        let is_kept = |name: &&String| {
-            self.0
-                .look(|state| state.row(name))
-                .steered
-                .hold
-                .as_ref()
-                .is_some_and(|hold| hold.cause == HoldCause::Health)
-        };
-        names
-            .filter(|name| !own.unused.contains_key(*name))
-            .filter(is_kept)
-            .take(UNUSED_MAX)
-            .cloned()
-            .collect()
+        let kept = names.filter(|name| !own.unused.contains_key(*name) && self.is_kept(name));
+        kept.take(UNUSED_MAX).cloned().collect()
+    }
+
+    /// Whether the floor keeps a backend in use although it fails.
+    fn is_kept(&self, name: &str) -> bool {
+        let row = self.0.look(|state| state.row(name));
+        row.steered.hold.as_ref().is_some_and(|hold| hold.cause == HoldCause::Health)
     }
 }

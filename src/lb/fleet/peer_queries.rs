@@ -1,6 +1,6 @@
 //! Queries other nodes for what is not replicated: the load and the servers of their balancers, and the margins of their pools.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNTS_WITHIN};
-use crate::lb::{BalancerView, external::UnusedCause, live_nodes::has_tables, steering::Taken};
+use crate::lb::{BalancerView, PoolServer, external::UnusedCause, live_nodes::has_tables, steering::Taken};
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
     driver::{Threads, Work},
@@ -48,14 +48,6 @@ fn decode<A: DeserializeOwned>(answer: &[u8]) -> Result<A, Error> {
     decoder::from_slice(answer).map_err(|source| Error::Decode { source: source.into() })
 }
 
-fn out_of_reach(node: &NodeId, channel: &str, reason: String) -> Error {
-    Error::Direct {
-        node_id: node.clone(),
-        channel: channel.into(),
-        fault: DirectFault::Unreachable { reason },
-    }
-}
-
 impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
@@ -64,9 +56,7 @@ impl Inner {
         self.answer(cluster, FLOOR, |fleet, (taken, removed): (Vec<Taken>, Vec<Taken>)| {
             fleet.margins_at_balancers(&taken, &removed)
         })?;
-        self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
-            fleet.0.look(|state| state.drains.locals.servers(&selectors))
-        })
+        self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| fleet.own_servers(&selectors))
     }
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
@@ -141,6 +131,11 @@ impl Fleet {
         }
     }
 
+    /// The servers that these selectors mean at this node's balancers, with all others of the same names.
+    pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
+        self.0.look(|state| state.drains.locals.servers(selectors))
+    }
+
     /// Asks some nodes, each with its time limit. Has no entries once the node has stopped.
     pub(super) async fn ask_each<A: DeserializeOwned + Send + 'static>(
         &self,
@@ -160,7 +155,10 @@ impl Fleet {
                 asking.spawn(async move {
                     let answer = match driver.why_unreachable(&node) {
                         // Every order would otherwise wait the whole limit for an answer that cannot come.
-                        Some(reason) => Err(out_of_reach(&node, channel, reason)),
+                        Some(reason) => {
+                            let fault = DirectFault::Unreachable { reason };
+                            Err(Error::Direct { node_id: node.clone(), channel: channel.into(), fault })
+                        }
                         None => driver.request(&node, channel, question, limit).await,
                     };
                     (node, answer.and_then(|answer| decode(&answer)))

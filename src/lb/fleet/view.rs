@@ -95,7 +95,8 @@ impl BackendStanding {
     /// Whether a table or an obeyed order has the backend.
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();
-        has_reports || self.drain.is_some() || self.is_listed || self.steered.is_ordered()
+        let is_ordered = self.steered.entry.is_some() || self.steered.is_drained;
+        has_reports || self.drain.is_some() || self.is_listed || is_ordered
     }
 
     /// The backend's entry in the gate.

@@ -46,6 +46,10 @@ impl Orders {
         self.entry.as_ref().is_some_and(|entry| entry.off().is_some())
     }
 
+    fn has_address(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.address.is_some())
+    }
+
     fn pools(&self) -> impl Iterator<Item = &str> {
         self.entry.as_deref().into_iter().flat_map(pools_of)
     }
@@ -141,7 +145,7 @@ impl PoolBackend {
 
     /// Whether a balancer has the backend already, from its own configuration or from the shared list.
     pub(super) fn is_known_to_balancers(&self) -> bool {
-        !self.configured.is_empty() || self.obeyed.entry.as_ref().is_some_and(|entry| entry.address.is_some())
+        !self.configured.is_empty() || self.obeyed.has_address()
     }
 
     pub(super) fn is_ordered_in(&self, pool: &str) -> bool {
@@ -163,8 +167,7 @@ impl PoolBackend {
     fn served<'a>(&'a self, orders: &'a Orders) -> BTreeSet<&'a str> {
         let mut pools: BTreeSet<_> = self.configured.keys().map(|(pool, _)| pool.as_str()).collect();
         // An entry that only names a pool gives no balancer a backend.
-        let has_address = orders.entry.as_ref().is_some_and(|entry| entry.address.is_some());
-        if has_address {
+        if orders.has_address() {
             pools.extend(orders.pools());
         }
         pools
@@ -180,9 +183,8 @@ impl PoolBackend {
         if let Some((pool, _)) = self.configured.keys().next() {
             return vec![pool.as_str()];
         }
-        let has_address = self.obeyed.entry.as_ref().is_some_and(|entry| entry.address.is_some());
         let has_results = self.health != Results::default() || self.circuit != Results::default();
-        if has_address || has_results { vec![""] } else { Vec::new() }
+        if self.obeyed.has_address() || has_results { vec![""] } else { Vec::new() }
     }
 
     /// Whether only balancers with checks of their own have the backend. No floor overrules those.

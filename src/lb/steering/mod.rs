@@ -401,10 +401,6 @@ impl Steering {
         }
     }
 
-    pub(crate) fn decision(&self, name: &str) -> Steered {
-        self.members.get(name).map(|member| self.outcome(member)).unwrap_or_default()
-    }
-
     /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them health excludes.
     pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
         let mut tally = Tally::default();

@@ -122,12 +122,6 @@ pub(crate) struct Steered {
     pub(crate) drain_hold: Option<String>,
 }
 
-impl Steered {
-    pub(crate) const fn is_ordered(&self) -> bool {
-        self.entry.is_some() || self.is_drained
-    }
-}
-
 const FROZEN: &str = "the balancer is frozen";
 const OBSERVES: &str = "the balancer only observes";
 
@@ -152,7 +146,8 @@ fn pool_named(pool: &str) -> String {
 }
 
 impl Steering {
-    pub(super) fn outcome(&self, member: &PoolBackend) -> Steered {
+    pub(crate) fn decision(&self, name: &str) -> Steered {
+        let Some(member) = self.members.get(name) else { return Steered::default() };
         let wanted = member.wanted(&self.rules.networks);
         let pools = member.health_pools();
         let (failed, kept): (Vec<&str>, Vec<_>) = pools.iter().partition(|pool| self.fails_in(member, pool));

@@ -18,12 +18,11 @@ use self::pattern::{KeyPattern, Specificity, SplitKey, is_same_pattern};
 use super::{Charge, rate::Rate};
 use crate::lb::list::{ListEntry, ReadEntry, SharedList};
 use crate::lb::table::{AttachedTable, TableLogic};
-use crate::lb::{Change, ChangeStream};
+use crate::lb::{Change, ChangeStream, record_check, validate};
 use crate::util::shown;
 use crate::util::sync::{read, write};
 use crate::{
     Cluster, Error, StateType, Subscription, SyncableState, Value,
-    lb::record_check,
     types::built_in::BuiltIn,
     util::{cold::ColdSort as _, small_map::SmallMap},
 };
@@ -165,7 +164,7 @@ fn check_text(what: &str, text: &str) -> Result<(), Error> {
         return Ok(());
     }
     let fault = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
-    Err(Error::InvalidReport { what: what.into(), value: shown::quoted(text), fault })
+    Err(validate::refused(what, shown::quoted(text), &fault))
 }
 
 type NamedRule = (Arc<str>, Arc<LimitRule>);
