@@ -144,7 +144,7 @@ impl<V: ListEntry> SharedList<V> {
         }
         let stored = Stored { version, is_removed: false, reading: self.reading, past };
         self.stored.insert(Arc::clone(&key), stored);
-        self.show(&key, entry, changes);
+        self.set_view(&key, entry, changes);
     }
 
     /// Applies a removal: a confirmed one from the store, or a local one.
@@ -164,7 +164,7 @@ impl<V: ListEntry> SharedList<V> {
                 Stored { version, is_removed: true, reading: self.reading, past: Box::default() },
             );
         }
-        self.show(&key, None, changes);
+        self.set_view(&key, None, changes);
     }
 
     /// Stores an entry that has no record. If the node is switched on later, the cluster's list replaces all such entries.
@@ -177,13 +177,13 @@ impl<V: ListEntry> SharedList<V> {
             let stored = Stored { version, is_removed: false, reading: self.reading, past: Box::default() };
             self.stored.insert(Arc::clone(&key), stored);
         }
-        self.show(&key, entry, changes);
+        self.set_view(&key, entry, changes);
         was_listed
     }
 
-    fn show(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {
+    fn set_view(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {
         V::update_index(&mut self.index, key, self.views.get(key).as_deref(), new.as_ref());
-        changes.show(&self.views, key, new);
+        changes.set_view(&self.views, key, new);
     }
 
     /// Drops the entries that the last full read did not include.
@@ -194,7 +194,7 @@ impl<V: ListEntry> SharedList<V> {
         for key in gone {
             self.repairs.remove(&*key);
             self.stored.remove(&key);
-            self.show(&key, None, changes);
+            self.set_view(&key, None, changes);
         }
     }
 }

@@ -39,7 +39,7 @@ pub(crate) enum Liveness {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LiveNode {
-    pub(crate) standing: Liveness,
+    pub(crate) liveness: Liveness,
     /// The node's status or epoch changed less than [`ABSENCE`] ago, or the table's own grace period.
     pub(crate) is_recent: bool,
     pub(crate) epoch: u64,
@@ -51,16 +51,16 @@ pub(crate) struct LiveNode {
 impl LiveNode {
     /// A node that has been alive for long.
     pub(crate) const fn alive(zone: Option<String>) -> Self {
-        Self { standing: Liveness::Alive, is_recent: false, epoch: 0, returns: 0, zone }
+        Self { liveness: Liveness::Alive, is_recent: false, epoch: 0, returns: 0, zone }
     }
 
     /// Whether the node takes part: its reports count, and it can be given work.
     pub(crate) const fn is_here(&self) -> bool {
-        matches!(self.standing, Liveness::Alive | Liveness::Suspected)
+        matches!(self.liveness, Liveness::Alive | Liveness::Suspected)
     }
 
     pub(crate) const fn may_live(&self) -> bool {
-        self.is_here() || matches!(self.standing, Liveness::Unreachable)
+        self.is_here() || matches!(self.liveness, Liveness::Unreachable)
     }
 }
 
@@ -98,7 +98,7 @@ impl Live {
         let mut next = None::<Moment>;
         for (id, Presence { status, is_doubtful, epoch, returns, zone, .. }, ends) in members {
             let is_recent = now < ends;
-            let standing = match status {
+            let liveness = match status {
                 _ if id == me => Liveness::Alive,
                 NodeStatus::Suspect if is_doubtful => Liveness::Unreachable,
                 NodeStatus::Dead if is_doubtful && is_recent => Liveness::Unreachable,
@@ -110,7 +110,7 @@ impl Live {
             if is_recent && next.is_none_or(|next| ends < next) {
                 next = Some(ends);
             }
-            nodes.insert(id, LiveNode { standing, is_recent, epoch, returns, zone });
+            nodes.insert(id, LiveNode { liveness, is_recent, epoch, returns, zone });
         }
         (Self { me, nodes, sight: Sight::Whole }, next)
     }
@@ -130,7 +130,7 @@ impl Live {
         let mut live = Self { sight: Sight::None, ..self.clone() };
         for (node, peer) in live.nodes.iter_mut() {
             if *node != self.me && peer.may_live() {
-                peer.standing = Liveness::Unreachable;
+                peer.liveness = Liveness::Unreachable;
                 peer.is_recent = true;
             }
         }
@@ -154,7 +154,7 @@ impl Live {
     pub(super) fn alive_where(&self, fits: impl Fn(Option<&str>) -> bool) -> impl Iterator<Item = &NodeId> {
         self.nodes
             .iter()
-            .filter(move |(_, peer)| peer.standing == Liveness::Alive && fits(peer.zone.as_deref()))
+            .filter(move |(_, peer)| peer.liveness == Liveness::Alive && fits(peer.zone.as_deref()))
             .map(|(node, _)| node)
     }
 
@@ -215,7 +215,7 @@ mod tests {
         let before = live(10);
         let mut after = before.clone();
         let gone = id(3);
-        after.nodes.get_mut(&gone).unwrap().standing = Liveness::Dead;
+        after.nodes.get_mut(&gone).unwrap().liveness = Liveness::Dead;
         for key in 0..1_000_u32 {
             let key = key.to_be_bytes();
             let (old, new) =
@@ -260,15 +260,15 @@ mod tests {
                 member(3, NodeStatus::Suspect, true, 50), // its zone cannot be reached
             ]
         };
-        let standing = |now| {
+        let liveness = |now| {
             let (live, next) = Live::of(id(0), members(), Duration::from_secs(now));
-            (live.nodes.values().map(|peer| peer.standing).collect::<Vec<_>>(), next)
+            (live.nodes.values().map(|peer| peer.liveness).collect::<Vec<_>>(), next)
         };
         assert_eq!(
-            standing(10),
+            liveness(10),
             (vec![Alive, Unreachable, Dead, Unreachable], Some(Duration::from_secs(50)))
         );
-        assert_eq!(standing(60), (vec![Alive, Dead, Dead, Unreachable], Some(Duration::from_secs(70))));
-        assert_eq!(standing(70).1, None);
+        assert_eq!(liveness(60), (vec![Alive, Dead, Dead, Unreachable], Some(Duration::from_secs(70))));
+        assert_eq!(liveness(70).1, None);
     }
 }

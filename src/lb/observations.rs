@@ -125,7 +125,7 @@ impl<R: ViewRule> Observations<R> {
             return;
         }
         let new = reports.and_then(|reports| self.rules.view(key, reports, &self.live, &mut changes.lines));
-        self.show(key, new, changes);
+        self.set_view(key, new, changes);
     }
 
     pub(super) fn defer_views(&mut self) {
@@ -136,7 +136,7 @@ impl<R: ViewRule> Observations<R> {
         self.is_computing || self.deferred.as_ref().is_some_and(|keys| !keys.is_empty())
     }
 
-    /// Returns the computation of the deferred views, whose result must go to `show_deferred`.
+    /// Returns the computation of the deferred views, whose result must go to `publish_deferred`.
     pub(super) fn take_deferred(
         &mut self,
     ) -> impl FnOnce(&mut DeferredLogs<'_>) -> KeyViews<R::View> + use<R> {
@@ -155,16 +155,16 @@ impl<R: ViewRule> Observations<R> {
         }
     }
 
-    pub(super) fn show_deferred(&mut self, views: KeyViews<R::View>, changes: &mut Changes<R::View>) {
+    pub(super) fn publish_deferred(&mut self, views: KeyViews<R::View>, changes: &mut Changes<R::View>) {
         self.is_computing = false;
         for (key, view) in views {
-            self.show(&key, view, changes);
+            self.set_view(&key, view, changes);
         }
     }
 
-    fn show(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
+    fn set_view(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
         self.rules.count(self.views.get(key).as_deref(), new.as_ref());
-        changes.show(&self.views, key, new);
+        changes.set_view(&self.views, key, new);
     }
 
     /// The latest possible expiry times of other nodes' reports.

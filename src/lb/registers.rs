@@ -49,14 +49,14 @@ impl<V> Register<V> {
     /// Whether the report's node is alive and was not away since. An absence matters only for the grace period, since
     /// the node marks its outdated reports itself.
     pub(super) const fn is_current(&self, peer: &LiveNode) -> bool {
-        let is_alive = matches!(peer.standing, Liveness::Alive);
+        let is_alive = matches!(peer.liveness, Liveness::Alive);
         is_alive && self.is_of(peer) && !(self.is_outdated && peer.is_recent)
     }
 }
 
 /// A report of this node, encoded, with its expiry.
 #[derive(Clone, Debug)]
-struct Mine {
+struct OwnReport {
     value: Value,
     ends: Option<Moment>,
 }
@@ -70,8 +70,8 @@ pub(super) struct Registers<V> {
     state_type: StateType,
     me: NodeId,
     keys: BTreeMap<Arc<str>, NodeReports<V>>,
-    mine: BTreeMap<Arc<str>, Mine>,
-    /// Ends of `mine`, the earliest first.
+    own: BTreeMap<Arc<str>, OwnReport>,
+    /// Ends of `own`, the earliest first.
     ends: BTreeSet<(Moment, Arc<str>)>,
     /// Own keys whose write is due.
     dirty: BTreeSet<Arc<str>>,
@@ -137,7 +137,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             state_type,
             me,
             keys: BTreeMap::new(),
-            mine: BTreeMap::new(),
+            own: BTreeMap::new(),
             ends: BTreeSet::new(),
             dirty: BTreeSet::new(),
             withdrawn: BTreeSet::new(),
@@ -179,18 +179,18 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     ) -> Option<Arc<str>> {
         let record = change.record()?;
         let key = record.key.as_str();
-        let own = record.source_node == self.me;
+        let is_own = record.source_node == self.me;
         let is_put = matches!(change, StateChange::Put { .. });
-        if own && self.mine.contains_key(key) {
+        if is_own && self.own.contains_key(key) {
             return self.note_version(record);
         }
         if !is_put {
-            if own {
+            if is_own {
                 self.withdrawn.remove(key);
             }
             return self.remove(key, &record.source_node);
         }
-        if own && let Some(key) = self.withdrawn.get(key) {
+        if is_own && let Some(key) = self.withdrawn.get(key) {
             self.dirty.insert(Arc::clone(key)); // a peer may have brought it back
             return None;
         }
@@ -246,7 +246,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         self.linked = true;
         self.is_complete = false;
         if is_new {
-            self.dirty.extend(self.mine.keys().cloned());
+            self.dirty.extend(self.own.keys().cloned());
         }
     }
 
@@ -255,13 +255,13 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         self.is_complete = true;
         self.withdrawn.retain(|key| self.dirty.contains(key));
         let me = &self.me;
-        let mine = &self.mine;
+        let own = &self.own;
         let reading = self.reading;
         let mut changed = Vec::new();
         self.keys.retain(|key, registers| {
             let before = registers.len();
             registers.retain(|node, register| {
-                register.reading == reading || (node == me && mine.contains_key(key))
+                register.reading == reading || (node == me && own.contains_key(key))
             });
             if registers.len() != before {
                 changed.push(Arc::clone(key));
@@ -285,19 +285,19 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         // Store the decoded value, so that times are rounded as on other nodes.
         // The report counts as the latest until the store has given it a version.
         let key = self.insert(key, self.me.clone(), read, u64::MAX, u64::MAX);
-        self.forget_mine(&key);
+        self.forget_own(&key);
         self.withdrawn.remove(&key);
         if let Some(ends) = ends {
             self.ends.insert((ends, Arc::clone(&key)));
         }
-        self.mine.insert(Arc::clone(&key), Mine { value, ends });
+        self.own.insert(Arc::clone(&key), OwnReport { value, ends });
         self.dirty.insert(Arc::clone(&key));
         Some(key)
     }
 
     /// The reports of this node since the table was attached, by key.
-    pub(super) fn mine(&self) -> impl Iterator<Item = (&Arc<str>, &V)> {
-        self.mine.keys().filter_map(|key| Some((key, &self.own(key)?.value)))
+    pub(super) fn own_reports(&self) -> impl Iterator<Item = (&Arc<str>, &V)> {
+        self.own.keys().filter_map(|key| Some((key, &self.own(key)?.value)))
     }
 
     /// The keys where this node's report is from an earlier epoch.
@@ -320,7 +320,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             self.withdrawn.insert(key.into()); // the report may yet come from the store or from peers
         }
         let key = self.remove(key, &self.me.clone())?;
-        self.forget_mine(&key);
+        self.forget_own(&key);
         if self.linked {
             self.withdrawn.insert(Arc::clone(&key));
             self.dirty.insert(Arc::clone(&key));
@@ -330,8 +330,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         Some(key)
     }
 
-    fn forget_mine(&mut self, key: &Arc<str>) {
-        if let Some(Mine { ends: Some(ends), .. }) = self.mine.remove(key) {
+    fn forget_own(&mut self, key: &Arc<str>) {
+        if let Some(OwnReport { ends: Some(ends), .. }) = self.own.remove(key) {
             self.ends.remove(&(ends, Arc::clone(key)));
         }
     }
@@ -345,7 +345,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn end_own(&mut self, now: Moment) -> Vec<Arc<str>> {
         let mut ended = Vec::new();
         while let Some((_, key)) = self.ends.first().filter(|(at, _)| *at <= now).cloned() {
-            self.forget_mine(&key);
+            self.forget_own(&key);
             if self.linked {
                 self.withdrawn.insert(Arc::clone(&key));
             }
@@ -368,12 +368,12 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         while writes.len() < WRITES_LEN
             && let Some(key) = self.dirty.pop_first()
         {
-            let mine = self.mine.get(&key);
-            let ttl = mine.and_then(|mine| mine.ends).map(|ends| ends.saturating_sub(now));
+            let own = self.own.get(&key);
+            let ttl = own.and_then(|own| own.ends).map(|ends| ends.saturating_sub(now));
             writes.push(TableWrite {
                 state_type: self.state_type.clone(),
                 key: key.to_string(),
-                value: mine.map(|mine| mine.value.clone()),
+                value: own.map(|own| own.value.clone()),
                 options: Options { ttl, urgent },
                 version: None,
             });

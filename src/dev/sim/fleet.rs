@@ -2,7 +2,7 @@
 //! partitions and mass deaths, and compares the tables with the ground truth.
 //!
 //! `tables` and `balancer` are one node, `plans` injects events, `ground_truth` gathers facts for the invariants in `check`.
-//! `circuit` opens circuits and follows them, and `steered` has the pools and their floor.
+//! `circuit` opens circuits and follows them.
 
 mod balancer;
 mod check;

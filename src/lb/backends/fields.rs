@@ -67,12 +67,12 @@ impl Serialize for Stamped {
             #[serde(flatten)]
             entry: Backend,
             #[serde(flatten)]
-            books: Bookkeeping,
+            bookkeeping: Bookkeeping,
         }
         let edited = EntryField::ALL.into_iter().filter(|field| self.is_edited(*field));
         let edits = edited.map(|field| (field.name().into(), self.version(field))).collect_map();
         let Listing { entry, operator_weight, owner, disabled_by, weight_by } = &self.listing;
-        let books = Bookkeeping {
+        let bookkeeping = Bookkeeping {
             versions: Some(Versions { base: self.base, edits }),
             overridden: operator_weight.is_some(),
             declared_weight: operator_weight.and(entry.weight),
@@ -80,7 +80,7 @@ impl Serialize for Stamped {
             disabled_by: entry.disabled.as_ref().and(disabled_by.clone()),
             weight_by: operator_weight.and(weight_by.clone()),
         };
-        Written { entry: self.listing.effective(), books }.serialize(serializer)
+        Written { entry: self.listing.effective(), bookkeeping }.serialize(serializer)
     }
 }
 

@@ -87,13 +87,13 @@ impl ViewRule for SumRule {
 }
 
 /// Sums of parts, and the schedule on which this node's windows are shared.
-pub(crate) struct Counted {
+pub(crate) struct CounterLogic {
     sums: Observations<SumRule>,
     windows: Arc<Windows>,
     due: BTreeSet<(Moment, Arc<str>)>,
 }
 
-impl Counted {
+impl CounterLogic {
     pub(crate) fn new(me: NodeId) -> Self {
         Self { sums: Observations::new(SumRule, me), windows: Arc::default(), due: BTreeSet::new() }
     }
@@ -163,7 +163,7 @@ impl Counted {
     }
 }
 
-impl TableLogic for Counted {
+impl TableLogic for CounterLogic {
     type View = CounterView;
 
     const TYPES: &[StateType] = &[StateType::COUNTER];
@@ -230,13 +230,13 @@ impl TableLogic for Counted {
 pub struct Counters(Arc<Attached>);
 
 struct Attached {
-    table: AttachedTable<Counted>,
+    table: AttachedTable<CounterLogic>,
     windows: Arc<Windows>,
 }
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        self.table.act(Counted::share_new);
+        self.table.act(CounterLogic::share_new);
         self.table.host.flush_all();
     }
 }
@@ -255,7 +255,7 @@ impl Counters {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        let logic = Counted::new(cluster.node_id());
+        let logic = CounterLogic::new(cluster.node_id());
         let windows = Arc::clone(&logic.windows);
         Ok(Self(Arc::new(Attached { table: AttachedTable::attach(cluster, logic, check_record)?, windows })))
     }

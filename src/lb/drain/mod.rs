@@ -34,7 +34,7 @@ pub(super) use self::{
     program::Count,
 };
 pub(crate) use self::{
-    orders::{Drained, Progress},
+    orders::{DrainLogic, Progress},
     program::ProgramLoad,
 };
 use super::table::{AttachedTable, TableLogic};
@@ -287,7 +287,7 @@ pub struct DrainView {
 pub struct Drains(Arc<Inner>);
 
 struct Inner {
-    table: AttachedTable<Drained>,
+    table: AttachedTable<DrainLogic>,
     /// Whether the program has asked for a target that is drained.
     asked: Arc<Views<AtomicBool>>,
     program: Arc<ProgramLoad>,
@@ -318,13 +318,13 @@ impl Drains {
         Ok(Self::new(table, Arc::default()))
     }
 
-    pub(super) fn prepare(cluster: &Cluster, rules: DrainRules) -> Result<Drained, Error> {
+    pub(super) fn prepare(cluster: &Cluster, rules: DrainRules) -> Result<DrainLogic, Error> {
         validate::period("the absence", rules.absence)?;
-        Ok(Drained::new(cluster.node_id(), rules))
+        Ok(DrainLogic::new(cluster.node_id(), rules))
     }
 
-    pub(super) fn new(table: AttachedTable<Drained>, program: Arc<ProgramLoad>) -> Self {
-        Self(Arc::new(Inner { asked: table.look(Drained::asked), table, program }))
+    pub(super) fn new(table: AttachedTable<DrainLogic>, program: Arc<ProgramLoad>) -> Self {
+        Self(Arc::new(Inner { asked: table.look(DrainLogic::asked), table, program }))
     }
 
     /// Starts draining a target and returns the order. It replaces earlier orders for the target and keeps their
@@ -561,7 +561,7 @@ impl Drains {
         self.0.table.look(TableLogic::unreadable)
     }
 
-    pub(super) fn table(&self) -> &AttachedTable<Drained> {
+    pub(super) fn table(&self) -> &AttachedTable<DrainLogic> {
         &self.0.table
     }
 }

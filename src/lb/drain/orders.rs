@@ -93,7 +93,7 @@ impl Use {
     }
 }
 
-pub(crate) struct Drained {
+pub(crate) struct DrainLogic {
     live: Arc<Live>,
     rules: DrainRules,
     /// Orders in force, by target and by name.
@@ -134,7 +134,7 @@ const COUNT: Duration = Duration::from_secs(1);
 /// A backend that is not listed is forgotten after one or two of these periods without a request.
 const SWEEP: Duration = Duration::from_secs(15 * 60);
 
-impl Drained {
+impl DrainLogic {
     pub(crate) fn new(me: NodeId, rules: DrainRules) -> Self {
         Self {
             live: Arc::new(Live::alone(me.clone())),
@@ -518,7 +518,7 @@ impl Drained {
     /// Recomputes a target's view.
     fn update_view(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
-        changes.show(&self.views, target, new);
+        changes.set_view(&self.views, target, new);
         self.log_waits(target, changes);
     }
 
@@ -572,7 +572,7 @@ impl Drained {
             let of_order = progress.order.as_ref().is_some_and(|order| orders.contains_key(order));
             let outlasts = (of_order && progress.outlasts)
                 || of_node.map_or(self.rules.doubts_leavers, |own| own.outlasts);
-            if peer.standing == Liveness::Left && !outlasts {
+            if peer.liveness == Liveness::Left && !outlasts {
                 continue;
             }
             let pools = of_node.and_then(|own| own.pools.as_ref());
@@ -666,7 +666,7 @@ fn current_report<'a>(
     register.is_of(peer).then_some(&register.value)
 }
 
-impl TableLogic for Drained {
+impl TableLogic for DrainLogic {
     type View = DrainView;
 
     const TYPES: &[StateType] = &[StateType::DRAIN, StateType::DRAIN_PROGRESS];

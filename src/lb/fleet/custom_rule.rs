@@ -51,7 +51,7 @@ fn run_rule(host: &Weak<TableHost<RunningFleet>>, turn: &Mutex<()>) {
     let views = compute(&mut lines);
     host.act(|fleet, now, _| {
         fleet.step(now, &mut lines, |state, effects| {
-            state.health.observations.show_deferred(views, &mut effects.health);
+            state.health.observations.publish_deferred(views, &mut effects.health);
         });
     });
     host.link.wake();

@@ -22,7 +22,7 @@ impl Fleet {
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
         let all = self.0.look(FleetState::snapshot).rows.into_iter();
-        all.filter_map(|(name, row)| Some((name.to_string(), row.steered.entry.as_deref()?.clone())))
+        all.filter_map(|(name, row)| Some((name.to_string(), row.decision.entry.as_deref()?.clone())))
             .collect()
     }
 

@@ -1,14 +1,14 @@
 //! Logs at `debug` when this node sets a backend aside or does not follow the fleet on it, and when that ends.
 
-use super::{state::FleetState, view::BackendStanding};
+use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView, Hold};
 use crate::{NodeId, util::debug_log, util::sync::DeferredLogs};
 
 pub(super) fn note(
     state: &FleetState,
     name: &str,
-    old: &BackendStanding,
-    new: &BackendStanding,
+    old: &FleetRow,
+    new: &FleetRow,
     lines: &mut DeferredLogs<'_>,
 ) {
     if !debug_log::is_on() {

@@ -220,7 +220,7 @@ impl Fleet {
                     let row = fleet.row(name);
                     let state = if listing.is_off() || row.drain.is_some() {
                         StateInPool::Ordered
-                    } else if row.steered.awaits_check {
+                    } else if row.decision.awaits_check {
                         StateInPool::Idle
                     } else {
                         StateInPool::Working

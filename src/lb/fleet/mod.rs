@@ -69,7 +69,7 @@ pub use self::{
 use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, running::CustomVerdicts};
 use self::{
     state::{FleetSnapshot, FleetState},
-    view::BackendStanding,
+    view::FleetRow,
 };
 use super::live_nodes::{ABSENCE, Moment, has_tables};
 use super::steering::{Steering, SteeringRules};
@@ -468,7 +468,7 @@ impl Inner {
     }
 
     /// The rows of all backends that a table, the program or a balancer has.
-    fn rows(&self, FleetSnapshot { rows, reports }: FleetSnapshot) -> BTreeMap<String, Arc<BackendStanding>> {
+    fn rows(&self, FleetSnapshot { rows, reports }: FleetSnapshot) -> BTreeMap<String, Arc<FleetRow>> {
         let known = rows.iter().filter(|(_, row)| row.is_known());
         let mut all: BTreeMap<_, _> = known.map(|(name, row)| (name.to_string(), Arc::clone(row))).collect();
         let counted = self.requests.program.all();

@@ -226,6 +226,6 @@ impl Fleet {
     /// Whether the floor keeps a backend in use although it fails.
     fn is_kept(&self, name: &str) -> bool {
         let row = self.0.look(|state| state.row(name));
-        row.steered.hold.as_ref().is_some_and(|hold| hold.cause == HoldCause::Health)
+        row.decision.hold.as_ref().is_some_and(|hold| hold.cause == HoldCause::Health)
     }
 }

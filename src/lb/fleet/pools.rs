@@ -113,7 +113,7 @@ impl Inner {
             }));
             for name in fleet.state.steering.members_of(pool) {
                 let row = fleet.state.row(name);
-                roster.update(name, row.steered.entry.as_ref(), row.in_pool(pool, self.local.observe));
+                roster.update(name, row.decision.entry.as_ref(), row.in_pool(pool, self.local.observe));
             }
             rosters.add(&roster);
             roster
@@ -173,6 +173,6 @@ fn review(fleet: &Fleet, names: &Names) -> bool {
             }
         }
     }
-    names.retain(|name| fleet.0.look(|state| state.row(name).steered.entry.is_some()));
+    names.retain(|name| fleet.0.look(|state| state.row(name).decision.entry.is_some()));
     has_hosts
 }

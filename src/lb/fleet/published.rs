@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{BackendState, BackendView, state::FleetState, view::BackendStanding};
+use super::{BackendState, BackendView, state::FleetState, view::FleetRow};
 use crate::lb::{Change, table::TableSubscribers};
 
 pub(super) struct PublishedViews {
@@ -25,7 +25,7 @@ impl PublishedViews {
         self.removed.clear();
     }
 
-    pub(super) fn update(&mut self, state: &FleetState, name: &Arc<str>, row: &BackendStanding) {
+    pub(super) fn update(&mut self, state: &FleetState, name: &Arc<str>, row: &FleetRow) {
         if !self.subscribers.has_readers() {
             return;
         }
@@ -38,7 +38,7 @@ impl PublishedViews {
         let was_removed = self.removed.remove(name);
         let was_disabled = had_address && old.as_ref().is_some_and(|old| old.state == BackendState::Disabled);
         let is_ready = new.as_ref().is_some_and(|new| new.state == BackendState::Ready);
-        if (was_removed || was_disabled) && is_ready && row.steered.entry.is_none() {
+        if (was_removed || was_disabled) && is_ready && row.decision.entry.is_none() {
             self.removed.insert(Arc::clone(name));
             new = None;
         }

@@ -6,7 +6,7 @@ use tokio::sync::{Notify, watch};
 
 use super::state::{FleetEffects, FleetState};
 use super::{gate::RequestGate, log, published::PublishedViews};
-use crate::lb::drain::{Drained, ProgramLoad};
+use crate::lb::drain::{DrainLogic, ProgramLoad};
 use crate::lb::table::{Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers};
 use crate::lb::{
     Backend, Change, CircuitView, DrainView, HealthView, circuit::Circuits, health::HealthLogic,
@@ -85,7 +85,7 @@ impl RunningFleet {
         for (name, old, new) in effects.changed_rows(&self.state) {
             log::note(&self.state, name, old, &new, lines);
             self.views.update(&self.state, name, &new);
-            let [old, new] = [old, &new].map(|row| row.steered.entry.clone());
+            let [old, new] = [old, &new].map(|row| row.decision.entry.clone());
             if old != new {
                 self.entries.publish(Change::Changed { key: name.to_string(), old, new });
             }
@@ -105,7 +105,7 @@ impl RunningFleet {
         let observes = self.state.steering.rules.observe;
         for (name, old, new) in effects.changed_rows(&self.state) {
             gate.set(name, if observes { None } else { new.refusal() });
-            let [old, entry] = [old, &new].map(|row| row.steered.entry.as_ref());
+            let [old, entry] = [old, &new].map(|row| row.decision.entry.as_ref());
             rosters.update(name, old, entry, |pool| new.in_pool(pool, observes), lines);
             if old.is_some() && entry.is_none() {
                 program.note_removed(name);
@@ -180,5 +180,5 @@ macro_rules! has_table {
 
 has_table!(health, HealthLogic, HealthView, judge_after_unlock);
 has_table!(circuits, Observations<Circuits>, CircuitView);
-has_table!(drains, Drained, DrainView);
+has_table!(drains, DrainLogic, DrainView);
 has_table!(list, SharedList<Backend>, Backend);

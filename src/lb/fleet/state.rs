@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::SystemTime};
 
-use super::view::BackendStanding;
-use crate::lb::drain::{Drained, ProgramLoad};
+use super::view::FleetRow;
+use crate::lb::drain::{DrainLogic, ProgramLoad};
 use crate::lb::health::{HealthLogic, is_service};
 use crate::lb::steering::{Fact, StateInPool, Steering};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
@@ -22,11 +22,11 @@ pub(crate) struct FleetState {
     pub(super) me: NodeId,
     pub(crate) health: HealthLogic,
     pub(crate) circuits: Observations<Circuits>,
-    pub(crate) drains: Drained,
+    pub(crate) drains: DrainLogic,
     pub(crate) list: SharedList<Backend>,
     pub(crate) steering: Steering,
     /// The result of the last step. A backend of which nothing is known has no row.
-    rows: BTreeMap<Arc<str>, Arc<BackendStanding>>,
+    rows: BTreeMap<Arc<str>, Arc<FleetRow>>,
     fails_open: bool,
     /// The pools in which a balancer does not use each backend, as the steering knows them.
     pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
@@ -36,7 +36,7 @@ pub(crate) struct FleetState {
 
 /// All backends between two steps. It shares its parts with the state, so taking it is quick.
 pub(super) struct FleetSnapshot {
-    pub(super) rows: BTreeMap<Arc<str>, Arc<BackendStanding>>,
+    pub(super) rows: BTreeMap<Arc<str>, Arc<FleetRow>>,
     pub(super) reports: Vec<Arc<BalancerView>>,
 }
 
@@ -48,19 +48,16 @@ pub(crate) struct FleetEffects {
     pub(crate) drains: Changes<DrainView>,
     pub(crate) list: Changes<Backend>,
     /// The backends that have changed, each with its row before the step.
-    pub(super) backends: BTreeMap<Arc<str>, Arc<BackendStanding>>,
+    pub(super) backends: BTreeMap<Arc<str>, Arc<FleetRow>>,
 }
 
 impl FleetEffects {
     /// The changed backends with their old and new rows. Those that take requests come first, so that a pool is never emptier
     /// during a step than before and after it.
-    pub(super) fn changed_rows(
-        &self,
-        state: &FleetState,
-    ) -> Vec<(&Arc<str>, &BackendStanding, Arc<BackendStanding>)> {
+    pub(super) fn changed_rows(&self, state: &FleetState) -> Vec<(&Arc<str>, &FleetRow, Arc<FleetRow>)> {
         let all = self.backends.iter().map(|(name, old)| (name, &**old, state.row(name)));
         let (mut open, closed): (Vec<_>, Vec<_>) = all.partition(|(_, old, new)| {
-            let is_removed = old.steered.entry.is_some() && new.steered.entry.is_none();
+            let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
             new.refusal().is_none() && !is_removed
         });
         open.extend(closed);
@@ -73,7 +70,7 @@ impl FleetState {
         me: NodeId,
         health: HealthLogic,
         circuits: CircuitRule,
-        drains: Drained,
+        drains: DrainLogic,
         steering: Steering,
     ) -> Self {
         Self {
@@ -97,7 +94,7 @@ impl FleetState {
         if input.is_for(Observations::<Circuits>::TYPES) {
             self.circuits.handle(input, now, &mut effects.circuits);
         }
-        if input.is_for(Drained::TYPES) {
+        if input.is_for(DrainLogic::TYPES) {
             self.drains.handle(input, now, &mut effects.drains);
         }
         if input.is_for(SharedList::<Backend>::TYPES) {
@@ -150,8 +147,8 @@ impl FleetState {
         }
         for name in changed {
             let row = self.current_row(&name, wall);
-            self.health.check_here(&name, row.steered.is_checked_here);
-            self.drains.set_hold(&name, row.steered.drain_hold.as_deref());
+            self.health.check_here(&name, row.decision.is_checked_here);
+            self.drains.set_hold(&name, row.decision.drain_hold.as_deref());
             self.set_row(name, row, &mut effects.backends);
         }
     }
@@ -159,12 +156,12 @@ impl FleetState {
     pub(crate) fn confirm(&mut self, program: &ProgramLoad, now: Moment, effects: &mut FleetEffects) {
         self.drains.report_loads(program, now, &mut effects.drains);
         for (name, _) in effects.drains.new_views() {
-            let row = BackendStanding { drain: self.drains.views().get(&name), ..(*self.row(&name)).clone() };
+            let row = FleetRow { drain: self.drains.views().get(&name), ..(*self.row(&name)).clone() };
             self.set_row(name, row, &mut effects.backends);
         }
     }
 
-    pub(crate) fn row(&self, name: &str) -> Arc<BackendStanding> {
+    pub(crate) fn row(&self, name: &str) -> Arc<FleetRow> {
         self.rows.get(name).cloned().unwrap_or_default()
     }
 
@@ -175,19 +172,19 @@ impl FleetState {
         }
     }
 
-    fn current_row(&self, name: &str, wall: SystemTime) -> BackendStanding {
-        let steered = self.steering.decision(name);
-        let mut row = BackendStanding {
-            is_drained: self.relayed.as_ref().map_or(steered.is_drained, |relayed| relayed.contains(name)),
+    fn current_row(&self, name: &str, wall: SystemTime) -> FleetRow {
+        let decision = self.steering.decision(name);
+        let mut row = FleetRow {
+            is_drained: self.relayed.as_ref().map_or(decision.is_drained, |relayed| relayed.contains(name)),
             fails_open: false,
-            steered,
+            decision,
             is_listed: self.list.views().get(name).is_some(),
             health: self.health.views().get(name),
             circuits: self.circuits.views().get(name),
             drain: self.drains.views().get(name),
             since: None,
         };
-        row.fails_open = self.fails_open && row != BackendStanding::default();
+        row.fails_open = self.fails_open && row != FleetRow::default();
         if row.grounds().contains(&true) && !self.steering.rules.observe {
             let unchanged = self.rows.get(name).filter(|old| old.grounds() == row.grounds());
             row.since = unchanged.map_or(Some(wall), |old| old.since);
@@ -195,17 +192,12 @@ impl FleetState {
         row
     }
 
-    fn set_row(
-        &mut self,
-        name: Arc<str>,
-        row: BackendStanding,
-        before: &mut BTreeMap<Arc<str>, Arc<BackendStanding>>,
-    ) {
+    fn set_row(&mut self, name: Arc<str>, row: FleetRow, before: &mut BTreeMap<Arc<str>, Arc<FleetRow>>) {
         let old = self.row(&name);
         if row == *old {
             return;
         }
-        if row == BackendStanding::default() {
+        if row == FleetRow::default() {
             self.rows.remove(&name);
         } else {
             self.rows.insert(Arc::clone(&name), Arc::new(row));

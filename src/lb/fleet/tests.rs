@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use proptest::prelude::*;
 
 use super::{state::FleetEffects, *};
-use crate::lb::drain::{Count, Drained};
+use crate::lb::drain::{Count, DrainLogic};
 use crate::lb::live_nodes::{Live, LiveNode, Liveness, Sight};
 use crate::lb::table::FeedInput;
 use crate::lb::{Backend, Drain, DrainState, Health, HealthStatus, MinReady};
@@ -67,7 +67,7 @@ impl Node {
             FloorRules { orders: floor, pools: [("web".into(), floor)].into(), ..FloorRules::default() };
         let steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
         let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
-        let mut drains = Drained::new(id(number), DrainRules::default());
+        let mut drains = DrainLogic::new(id(number), DrainRules::default());
         drains.locals.is_fleet = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
@@ -143,9 +143,9 @@ impl ModelFleet {
     fn tell_members(&mut self, node: usize, sight: Sight) {
         let mut live = Live { sight, ..Live::alone(id(node)) };
         for (number, other) in self.nodes.iter().enumerate() {
-            let standing = if other.is_dead { Liveness::Dead } else { Liveness::Alive };
+            let liveness = if other.is_dead { Liveness::Dead } else { Liveness::Alive };
             if sight == Sight::Whole {
-                live.nodes.insert(id(number), LiveNode { standing, ..LiveNode::alive(None) });
+                live.nodes.insert(id(number), LiveNode { liveness, ..LiveNode::alive(None) });
             }
         }
         let live = Arc::new(live);

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::SystemTime};
 use serde::{Deserialize, Serialize};
 
 use crate::lb::{Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold};
-use crate::lb::{health::Judge, pool::roster::PoolStanding, steering::Steered};
+use crate::lb::{health::Judge, pool::roster::PoolStanding, steering::SteeringDecision};
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained, down, broken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -73,8 +73,8 @@ pub struct BackendView {
 
 /// The tables' views of a backend and the decision on it, all as of the end of one step.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct BackendStanding {
-    pub(crate) steered: Steered,
+pub(crate) struct FleetRow {
+    pub(crate) decision: SteeringDecision,
     /// This process obeys a drain. After a hand-over, the new process says so in place of the steering.
     pub(super) is_drained: bool,
     /// The checks are doubted, because too many fail.
@@ -87,15 +87,15 @@ pub(crate) struct BackendStanding {
     pub(super) since: Option<SystemTime>,
 }
 
-impl BackendStanding {
+impl FleetRow {
     pub(super) const fn grounds(&self) -> [bool; 4] {
-        [self.is_drained, self.steered.is_disabled, self.steered.is_broken, self.steered.is_down]
+        [self.is_drained, self.decision.is_disabled, self.decision.is_broken, self.decision.is_down]
     }
 
     /// Whether a table or an obeyed order has the backend.
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();
-        let is_ordered = self.steered.entry.is_some() || self.steered.is_drained;
+        let is_ordered = self.decision.entry.is_some() || self.decision.is_drained;
         has_reports || self.drain.is_some() || self.is_listed || is_ordered
     }
 
@@ -103,11 +103,11 @@ impl BackendStanding {
     pub(super) const fn refusal(&self) -> Option<BackendState> {
         if self.is_drained {
             Some(BackendState::Draining)
-        } else if self.steered.is_disabled {
+        } else if self.decision.is_disabled {
             Some(BackendState::Disabled)
-        } else if self.steered.is_broken {
+        } else if self.decision.is_broken {
             Some(BackendState::Broken)
-        } else if self.steered.is_down && !self.fails_open {
+        } else if self.decision.is_down && !self.fails_open {
             Some(BackendState::Down)
         } else {
             None
@@ -115,19 +115,19 @@ impl BackendStanding {
     }
 
     pub(super) fn in_pool(&self, pool: &str, observes: bool) -> PoolStanding {
-        let steered = &self.steered;
-        let is_down = steered.is_down || steered.down_in.iter().any(|other| other == pool);
+        let decision = &self.decision;
+        let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
         if observes {
             PoolStanding::Ready
-        } else if steered.is_disabled {
+        } else if decision.is_disabled {
             PoolStanding::Disabled
         } else if self.is_drained {
             PoolStanding::Drained
-        } else if (steered.is_broken && steered.is_broken_here) || (is_down && !self.fails_open) {
+        } else if (decision.is_broken && decision.is_broken_here) || (is_down && !self.fails_open) {
             PoolStanding::Down
-        } else if is_down || steered.spared_in.iter().any(|other| other == pool) {
+        } else if is_down || decision.spared_in.iter().any(|other| other == pool) {
             PoolStanding::Spared
-        } else if steered.is_broken && !steered.passes_here {
+        } else if decision.is_broken && !decision.passes_here {
             PoolStanding::Doubted
         } else {
             PoolStanding::Ready
@@ -137,13 +137,13 @@ impl BackendStanding {
     pub(super) fn view(&self, name: &str, judge: &Judge) -> BackendView {
         let view = BackendView {
             name: name.into(),
-            entry: self.steered.entry.as_deref().cloned().unwrap_or_default(),
+            entry: self.decision.entry.as_deref().cloned().unwrap_or_default(),
             health: judge.shown_if(self.fails_open, self.health.as_deref()),
             circuit: self.circuits.as_deref().cloned().unwrap_or_default(),
             drain: self.drain.as_deref().cloned(),
-            held: self.steered.hold.clone(),
-            awaits_check: self.steered.awaits_check,
-            down_in: if self.fails_open { Vec::new() } else { self.steered.down_in.clone() },
+            held: self.decision.hold.clone(),
+            awaits_check: self.decision.awaits_check,
+            down_in: if self.fails_open { Vec::new() } else { self.decision.down_in.clone() },
             ..BackendView::default()
         };
         let (state, why, since) = self.state(&view);
@@ -151,9 +151,9 @@ impl BackendStanding {
     }
 
     fn state(&self, view: &BackendView) -> (BackendState, String, Option<SystemTime>) {
-        let Self { ref steered, is_drained, since, .. } = *self;
+        let Self { ref decision, is_drained, since, .. } = *self;
         let held = view.held.as_ref().map(|held| held.why.clone());
-        if steered.is_disabled {
+        if decision.is_disabled {
             return (BackendState::Disabled, view.entry.off().unwrap_or_default().into(), since);
         }
         match (&view.drain, &held) {
@@ -166,24 +166,24 @@ impl BackendStanding {
                 return (state, reasons.join("; "), drain.orders.iter().map(|order| order.given_at).min());
             }
             // A frozen node keeps a drain that has ended, and a replaced process has no order for a relayed one.
-            (None, held) if is_drained && (held.is_some() || !steered.is_drained) => {
+            (None, held) if is_drained && (held.is_some() || !decision.is_drained) => {
                 return (BackendState::Draining, held.clone().unwrap_or_default(), since);
             }
             _ => {}
         }
-        if steered.is_down && !self.fails_open {
+        if decision.is_down && !self.fails_open {
             let against = view.health.opinions.iter().map(|opinion| &opinion.health);
             let against = against.filter(|health| health.status == HealthStatus::Unhealthy);
             let found = against.map(|health| health.last_check).min();
             let found = found.filter(|found| *found > SystemTime::UNIX_EPOCH); // some do not say when
             let why = match view.health.verdict {
                 HealthStatus::Unhealthy => view.health.reason.clone(),
-                _ if steered.awaits_check => "it is new, and has not passed a check yet".into(),
+                _ if decision.awaits_check => "it is new, and has not passed a check yet".into(),
                 _ => "this node's own check fails".into(),
             };
             return (BackendState::Down, why, found.or(since));
         }
-        if !steered.is_broken {
+        if !decision.is_broken {
             return (BackendState::Ready, held.unwrap_or_default(), None);
         }
         let who =

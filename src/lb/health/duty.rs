@@ -278,10 +278,11 @@ impl HealthLogic {
         for duty in self.duties.values_mut() {
             duty.is_notified = false;
         }
-        let mine = self.observations.registers.mine().map(|(target, own)| (Arc::clone(target), own.clone()));
-        let mine: Vec<_> =
-            mine.filter(|(target, own)| !own.is_outdated && !except.contains(target)).collect();
-        for (target, own) in mine {
+        let reports =
+            self.observations.registers.own_reports().map(|(target, own)| (Arc::clone(target), own.clone()));
+        let reports: Vec<_> =
+            reports.filter(|(target, own)| !own.is_outdated && !except.contains(target)).collect();
+        for (target, own) in reports {
             self.observations.report(&target, Health { is_outdated: true, ..own }, None, changes);
         }
     }

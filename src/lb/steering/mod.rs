@@ -23,7 +23,7 @@ pub(crate) use self::{
     fact::Fact,
     floor::{BackendCounts, StateInPool},
     memory::Memory,
-    outcome::{Steered, Taken},
+    outcome::{SteeringDecision, Taken},
 };
 use self::{
     fact::Results,

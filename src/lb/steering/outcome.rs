@@ -99,7 +99,7 @@ pub(crate) type Taken = (String, Option<String>);
 /// This node's decision on a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent grounds for an exclusion")]
-pub(crate) struct Steered {
+pub(crate) struct SteeringDecision {
     pub(crate) entry: Option<Arc<Backend>>,
     pub(crate) is_drained: bool,
     pub(crate) is_disabled: bool,
@@ -146,8 +146,8 @@ fn pool_named(pool: &str) -> String {
 }
 
 impl Steering {
-    pub(crate) fn decision(&self, name: &str) -> Steered {
-        let Some(member) = self.members.get(name) else { return Steered::default() };
+    pub(crate) fn decision(&self, name: &str) -> SteeringDecision {
+        let Some(member) = self.members.get(name) else { return SteeringDecision::default() };
         let wanted = member.wanted(&self.rules.networks);
         let pools = member.health_pools();
         let (failed, kept): (Vec<&str>, Vec<_>) = pools.iter().partition(|pool| self.fails_in(member, pool));
@@ -157,7 +157,7 @@ impl Steering {
         let awaits_check = member.awaits_check.is_some();
         // Until the pools are known, every order counts, and none is confirmed.
         let is_undecided = !self.is_frozen() && !self.follows_orders();
-        let mut steered = Steered {
+        let mut decision = SteeringDecision {
             entry: member.obeyed.entry.clone(),
             is_drained: member.obeyed.is_drained || (is_undecided && wanted.is_drained),
             is_disabled: member.obeyed.is_off() || (is_undecided && wanted.is_off()),
@@ -180,16 +180,16 @@ impl Steering {
         };
         let fails =
             [member.health_in(deciding), member.circuit].iter().any(|it| it.evidence(false).fails_for_fleet);
-        let is_spared = fails && !(steered.is_down || steered.is_broken || member.obeyed.excludes());
-        steered.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
-        steered.drain_hold = match &steered.hold {
+        let is_spared = fails && !(decision.is_down || decision.is_broken || member.obeyed.excludes());
+        decision.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
+        decision.drain_hold = match &decision.hold {
             _ if !wanted.is_drained => None,
             _ if self.rules.observe => Some(OBSERVES.into()),
             _ if member.obeyed.is_drained => None,
             Some(hold) if !is_undecided => Some(hold.why.clone()),
             _ => Some("the node has not synced yet".into()),
         };
-        steered
+        decision
     }
 
     fn trusted_in(&self, member: &PoolBackend, pool: &str) -> Trusted {

@@ -14,7 +14,7 @@ const HALF: MinReady = MinReady::percent(50);
 struct Node {
     steering: Steering,
     now: Moment,
-    decisions: BTreeMap<String, Arc<Steered>>,
+    decisions: BTreeMap<String, Arc<SteeringDecision>>,
 }
 
 fn rules() -> SteeringRules {
@@ -97,7 +97,7 @@ impl Node {
         self.steering.margins_of(&taken, &[]).remove(0)
     }
 
-    fn of(&self, name: char) -> Arc<Steered> {
+    fn of(&self, name: char) -> Arc<SteeringDecision> {
         self.decisions.get(&name.to_string()).cloned().unwrap_or_default()
     }
 
@@ -112,7 +112,7 @@ impl Node {
 
     /// The listed backends that take requests.
     fn ready(&self) -> String {
-        let is_ready = |it: &Steered| {
+        let is_ready = |it: &SteeringDecision| {
             it.entry.is_some() && !(it.is_drained || it.is_disabled || it.is_down || it.is_broken)
         };
         self.decisions.clone().into_iter().filter(|(_, it)| is_ready(it)).map(|(name, _)| name).collect()

@@ -146,7 +146,7 @@ impl<V> Changes<V> {
     }
 
     /// Replaces a key's view and records that, unless the view is unchanged.
-    pub(in crate::lb) fn show(&mut self, views: &Views<V>, key: &Arc<str>, new: Option<V>)
+    pub(in crate::lb) fn set_view(&mut self, views: &Views<V>, key: &Arc<str>, new: Option<V>)
     where
         V: PartialEq,
     {

@@ -14,8 +14,8 @@ use crate::{
     lb::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
-        counters::Counted,
-        drain::{Drain, DrainRules, Drained},
+        counters::CounterLogic,
+        drain::{Drain, DrainLogic, DrainRules},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
         live_nodes::Moment,
         observations::Observations,
@@ -212,7 +212,7 @@ proptest! {
 
     #[test]
     fn counters_end_the_same_at_all(steps in steps()) {
-        let mut cluster = ModelCluster::new(NODES, Counted::new);
+        let mut cluster = ModelCluster::new(NODES, CounterLogic::new);
         play(&mut cluster, &steps, |node, what, key, _| {
             let name = format!("c{key}");
             if what % 5 == 0 {
@@ -226,7 +226,7 @@ proptest! {
 
     #[test]
     fn drains_end_the_same_at_all_and_no_order_is_lost_to_a_cancel_that_had_not_seen_it(steps in steps()) {
-        let mut cluster = ModelCluster::new(NODES, |me| Drained::new(me, DrainRules::default()));
+        let mut cluster = ModelCluster::new(NODES, |me| DrainLogic::new(me, DrainRules::default()));
         // Every order that was given, by key, and those that some node has cancelled.
         let (given, cancelled) = (std::cell::RefCell::default(), std::cell::RefCell::default());
         play(&mut cluster, &steps, |node, what, key, now| {

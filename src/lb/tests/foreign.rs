@@ -19,8 +19,8 @@ use crate::{
     lb::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, Flows},
-        counters::Counted,
-        drain::{Drain, DrainRules, Drained},
+        counters::CounterLogic,
+        drain::{Drain, DrainLogic, DrainRules},
         health::{Health, HealthLogic, HealthRules},
         live_nodes::Moment,
         observations::Observations,
@@ -138,14 +138,18 @@ fn orders_to_drain_that_cannot_be_read_are_left_out_counted_and_reported_once_a_
     bad.push(value(&json!({ "proxy_name": 7 })));
     let good = value(&Drain::new("web", "alice", ""));
     let key = order("b", 1);
-    leaves_out(Drained::new(id(0), DrainRules::default()), (&StateType::DRAIN, &key), &good, &bad, |table| {
-        table.view("b").is_some()
-    });
+    leaves_out(
+        DrainLogic::new(id(0), DrainRules::default()),
+        (&StateType::DRAIN, &key),
+        &good,
+        &bad,
+        |table| table.view("b").is_some(),
+    );
 }
 
 #[test]
 fn progress_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
-    let mut table = Drained::new(id(0), DrainRules::default());
+    let mut table = DrainLogic::new(id(0), DrainRules::default());
     let given = put(StateType::DRAIN, "b", value(&Drain::new("web", "alice", "")), 1, 1);
     table.on_change(&given, 0, Moment::ZERO, &mut quiet());
     let mut bad = nonsense();
@@ -153,7 +157,7 @@ fn progress_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
     bad.push(value(&json!({ "order": "", "open": -1 })));
     bad.push(value(&json!({ "order": "", "done": "almost" })));
     let good = value(&json!({ "order": "", "open": 7, "done": false, "apart": false }));
-    let shows = |table: &Drained| table.view("b").is_some_and(|view| view.open == 7);
+    let shows = |table: &DrainLogic| table.view("b").is_some_and(|view| view.open == 7);
     leaves_out(table, (&StateType::DRAIN_PROGRESS, "b"), &good, &bad, shows);
 }
 
@@ -165,7 +169,7 @@ fn counts_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() {
     bad.push(value(&BTreeMap::from([("value", f64::INFINITY)])));
     bad.push(value(&json!({ "value": 1, "window_ms": "long" })));
     let good = value(&json!({ "value": 7 }));
-    leaves_out(Counted::new(id(0)), (&StateType::COUNTER, "c"), &good, &bad, |table| {
+    leaves_out(CounterLogic::new(id(0)), (&StateType::COUNTER, "c"), &good, &bad, |table| {
         table.view("c").is_some()
     });
 }
@@ -198,7 +202,8 @@ fn tell<H: TableLogic>(table: &mut H, of: StateType, value: Value) {
 fn a_field_more_than_this_version_knows_is_read_over() {
     let mut health = HealthLogic::new(HealthRules::default(), id(0), Box::new(drop));
     let mut circuits = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
-    let (mut drains, mut counters) = (Drained::new(id(0), DrainRules::default()), Counted::new(id(0)));
+    let (mut drains, mut counters) =
+        (DrainLogic::new(id(0), DrainRules::default()), CounterLogic::new(id(0)));
     let breaker = Breaker { state: CircuitState::Open, error_rate: 0.5, period: secs(1), recovered: false };
     tell(&mut health, StateType::HEALTH, later(Health::healthy()));
     tell(&mut circuits, StateType::CIRCUIT_BREAKER, later(breaker));

@@ -14,20 +14,20 @@ use std::sync::Arc;
 
 use super::{
     CounterView, DrainView,
-    counters::Counted,
-    drain::Drained,
+    counters::CounterLogic,
+    drain::DrainLogic,
     live_nodes::{Live, Moment},
     table::{Changes, FeedInput, TableLogic},
 };
 use crate::StateChange;
 
-impl Drained {
+impl DrainLogic {
     pub(crate) fn view(&self, target: &str) -> Option<Arc<DrainView>> {
         self.views().get(target)
     }
 }
 
-impl Counted {
+impl CounterLogic {
     pub(crate) fn view(&self, key: &str) -> Option<Arc<CounterView>> {
         self.views().get(key)
     }

@@ -96,7 +96,7 @@ impl<H: TableLogic> ModelNode<H> {
     /// Sees these nodes live, each in that epoch, and all others dead for long.
     fn set_live(&mut self, live: &BTreeMap<NodeId, u64>, now: Moment) {
         for peer in self.peers.values_mut() {
-            peer.standing = Liveness::Dead;
+            peer.liveness = Liveness::Dead;
         }
         for (node, epoch) in live {
             self.peers.insert(node.clone(), LiveNode { epoch: *epoch, ..LiveNode::alive(None) });

@@ -12,8 +12,8 @@ use crate::{
     lb::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
         conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
-        counters::Counted,
-        drain::{Drain, DrainRules, DrainState, Drained},
+        counters::CounterLogic,
+        drain::{Drain, DrainLogic, DrainRules, DrainState},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
         live_nodes::{Live, LiveNode, Liveness, Moment, Sight, chosen},
         observations::Observations,
@@ -49,11 +49,11 @@ fn zoned(me: usize, count: usize) -> Arc<Live> {
 }
 
 /// A copy with a different liveness for some nodes.
-pub(super) fn but(live: &Live, nodes: &[usize], standing: Liveness, is_recent: bool) -> Arc<Live> {
+pub(super) fn but(live: &Live, nodes: &[usize], liveness: Liveness, is_recent: bool) -> Arc<Live> {
     let mut live = live.clone();
     for number in nodes {
         let peer = live.nodes.get_mut(&id(*number)).unwrap();
-        peer.standing = standing;
+        peer.liveness = liveness;
         peer.is_recent = is_recent;
     }
     Arc::new(live)
@@ -95,8 +95,8 @@ fn the_last_verdict_stands_until_others_have_checked_and_for_a_minute_at_most() 
     let rules = |rule, checkers| HealthRules { rule, checkers, ..HealthRules::default() };
     let two = || rules(HealthRule::AtLeast(2), 2);
     let all = live(0, 5);
-    for standing in [Liveness::Left, Liveness::Dead] {
-        let gone = |nodes: &[usize]| but(&all, nodes, standing, true);
+    for liveness in [Liveness::Left, Liveness::Dead] {
+        let gone = |nodes: &[usize]| but(&all, nodes, liveness, true);
         assert_eq!(found(rules(HealthRule::Any, 1), &[(1, Unhealthy)], gone(&[1])), Unhealthy);
         let said = [(1, Unhealthy), (2, Unhealthy)];
         assert_eq!(found(two(), &said, gone(&[1])), Unhealthy, "one of two restarts");
@@ -110,7 +110,7 @@ fn the_last_verdict_stands_until_others_have_checked_and_for_a_minute_at_most() 
             found(rules(HealthRule::Majority, 2), &[(1, Healthy), (2, Unhealthy)], gone(&[1])),
             Unhealthy
         );
-        let for_long = but(&all, &[1], standing, false);
+        let for_long = but(&all, &[1], liveness, false);
         assert_eq!(found(rules(HealthRule::Any, 1), &[(1, Unhealthy)], for_long), Unknown);
     }
     let stopped = but(&all, &[1], Liveness::Unreachable, false);
@@ -239,8 +239,8 @@ fn a_circuit_is_open_in_the_zone_whose_nodes_opened_it_whatever_becomes_of_them(
         [0, 1, 2].map(|me| state(me, zoned(me, 9))),
         [CircuitState::Closed, CircuitState::Closed, CircuitState::Open]
     );
-    for standing in [Liveness::Left, Liveness::Dead, Liveness::Unreachable] {
-        assert_eq!(state(2, but(&zoned(2, 9), &[5], standing, false)), CircuitState::Open, "{standing:?}");
+    for liveness in [Liveness::Left, Liveness::Dead, Liveness::Unreachable] {
+        assert_eq!(state(2, but(&zoned(2, 9), &[5], liveness, false)), CircuitState::Open, "{liveness:?}");
     }
     assert_eq!(state(2, zoned(2, 5)), CircuitState::Closed, "it was forgotten");
 }
@@ -507,8 +507,8 @@ fn a_report_is_withdrawn_when_the_program_stops_asking() {
 }
 
 /// A table of drains at `n0`, of three nodes.
-fn drains() -> Drained {
-    let mut table = Drained::new(id(0), DrainRules::default());
+fn drains() -> DrainLogic {
+    let mut table = DrainLogic::new(id(0), DrainRules::default());
     table.begin_reading(true, Moment::ZERO);
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
     table
@@ -519,7 +519,7 @@ fn given(number: usize, version: u64) -> StateChange {
     put(StateType::DRAIN, &order("b", number), drain, version, 1)
 }
 
-fn state(table: &Drained) -> DrainState {
+fn state(table: &DrainLogic) -> DrainState {
     table.view("b").map(|view| view.state).unwrap_or_default()
 }
 
@@ -552,15 +552,15 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
     let all = live(0, 4);
     table.set_live(Arc::clone(&all), Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Draining);
-    for (standing, is_recent, then) in [
+    for (liveness, is_recent, then) in [
         (Liveness::Left, true, DrainState::Drained),
         (Liveness::Dead, true, DrainState::Draining),
         (Liveness::Dead, false, DrainState::Drained),
         (Liveness::Unreachable, true, DrainState::Draining),
         (Liveness::Unreachable, false, DrainState::Drained),
     ] {
-        table.set_live(but(&all, &[3], standing, is_recent), Moment::ZERO, &mut quiet());
-        assert_eq!(state(&table), then, "{standing:?} {is_recent}");
+        table.set_live(but(&all, &[3], liveness, is_recent), Moment::ZERO, &mut quiet());
+        assert_eq!(state(&table), then, "{liveness:?} {is_recent}");
         let missing = table.view("b").unwrap().nodes.get(&id(3)).is_some_and(|node| node.is_missing);
         assert_eq!(missing, then == DrainState::Draining);
     }
@@ -571,7 +571,7 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
 
 #[test]
 fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
-    let answer = |act: &dyn Fn(&mut Drained, u64)| {
+    let answer = |act: &dyn Fn(&mut DrainLogic, u64)| {
         let mut table = drains();
         table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
         for now in 0..=60 {
@@ -580,7 +580,7 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
         }
         table.view("b").unwrap().nodes[&id(0)].serves
     };
-    let ask = |table: &Drained| table.asked().look("b", |asked| asked.unwrap().store(true, SeqCst));
+    let ask = |table: &DrainLogic| table.asked().look("b", |asked| asked.unwrap().store(true, SeqCst));
     assert!(!answer(&|_, _| ()), "its program has never asked for it");
     assert!(
         !answer(&|table, now| if now == 1 {
@@ -623,7 +623,7 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
 
 #[test]
 fn a_window_slides_and_a_steady_rate_stays_in_sight() {
-    let mut table = Counted::new(id(0));
+    let mut table = CounterLogic::new(id(0));
     table.begin_reading(true, Moment::ZERO);
     let mut now = Moment::ZERO;
     let mut written: u32 = 0;

@@ -269,7 +269,7 @@ impl SimFleet {
         let Host { balancer: Some(balancer), since, .. } = &self.hosts[host] else { return Ok(()) };
         for other in self.hosts.iter().filter(|other| !other.is_up && balancer.counts(&other.id)) {
             // Members of an unreachable zone are not declared dead.
-            let standing = balancer.tables.live.nodes.get(&other.id).map(|peer| peer.standing);
+            let standing = balancer.tables.live.nodes.get(&other.id).map(|peer| peer.liveness);
             let reached = self.reached(host, other.zone).filter(|_| standing != Some(Liveness::Unreachable));
             if let Some(reached) = reached {
                 let gone = world.now - other.since.max(*since).max(reached);

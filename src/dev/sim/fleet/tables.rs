@@ -13,13 +13,13 @@ use crate::{
     lb::{
         CircuitRule, FloorRules, MinReady, PoolMember,
         conntrack::{ConntrackRules, FlowKey, Flows, Handover},
-        counters::Counted,
-        drain::{DrainRules, Drained, ProgramLoad},
+        counters::CounterLogic,
+        drain::{DrainLogic, DrainRules, ProgramLoad},
         fleet::state::{FleetEffects, FleetState},
         health::{HealthLogic, HealthRules},
         live_nodes::{ABSENCE, Live, Moment},
         registers::TableWrite,
-        steering::{Memory, Pools, Steered, Steering, SteeringRules},
+        steering::{Memory, Pools, Steering, SteeringDecision, SteeringRules},
         table::{Changes, FeedInput, TableLogic},
     },
 };
@@ -50,7 +50,7 @@ pub(crate) struct Tables {
     pub(crate) fleet: FleetState,
     /// Always empty: a simulated balancer reports its load.
     program: ProgramLoad,
-    pub(crate) counters: Counted,
+    pub(crate) counters: CounterLogic,
     pub(crate) flows: Flows,
     /// Targets that the program should check at once.
     pub(crate) due: Mailbox<Arc<str>>,
@@ -80,11 +80,11 @@ impl Tables {
                 id.clone(),
                 HealthLogic::new(HealthRules::default(), id.clone(), Box::new(turns)),
                 CircuitRule::AtLeast(2),
-                Drained::new(id.clone(), DrainRules::default()),
+                DrainLogic::new(id.clone(), DrainRules::default()),
                 Steering::default(),
             ),
             program: ProgramLoad::default(),
-            counters: Counted::new(id.clone()),
+            counters: CounterLogic::new(id.clone()),
             flows: Flows::new(rules, id.clone(), Box::new(taken)),
             due,
             promoted,
@@ -110,8 +110,8 @@ impl Tables {
         self.step(now, |fleet, _| fleet.steering.configure("proxy", pools, now));
     }
 
-    pub(super) fn is(&self, backend: usize, test: impl FnOnce(&Steered) -> bool) -> bool {
-        test(&self.fleet.row(BACKENDS[backend]).steered)
+    pub(super) fn is(&self, backend: usize, test: impl FnOnce(&SteeringDecision) -> bool) -> bool {
+        test(&self.fleet.row(BACKENDS[backend]).decision)
     }
 
     /// Tells the tables that their node has stopped, while the process goes on.
@@ -145,7 +145,7 @@ impl Tables {
 
     fn feed(&mut self, input: &FeedInput<'_>, now: Moment) {
         self.step(now, |fleet, effects| fleet.handle(input, now, effects));
-        if input.is_for(Counted::TYPES) {
+        if input.is_for(CounterLogic::TYPES) {
             self.counters.handle(input, now, &mut Changes::new(false));
         }
         if input.is_for(Flows::TYPES) {

@@ -9,8 +9,8 @@ use crate::{
     lb::{
         circuit::{CircuitRule, Circuits},
         conntrack::{ConntrackRules, FlowKey, Flows},
-        counters::Counted,
-        drain::{DrainRules, Drained},
+        counters::CounterLogic,
+        drain::{DrainLogic, DrainRules},
         health::{HealthRules, Judge},
         observations::Observations,
         table::{Changes, FeedInput, TableLogic},
@@ -79,8 +79,8 @@ fn a_value_that_a_relay_cannot_decode_arrives_unchanged() {
         let unreadable = [
             read(world, between, Observations::new(Judge::new(HealthRules::default()), me())),
             read(world, between, Observations::new(Circuits(CircuitRule::MostSevere), me())),
-            read(world, between, Drained::new(me(), DrainRules::default())),
-            read(world, between, Counted::new(me())),
+            read(world, between, DrainLogic::new(me(), DrainRules::default())),
+            read(world, between, CounterLogic::new(me())),
             read(world, between, Flows::new(ConntrackRules::default(), me(), Box::new(drop))),
         ];
         assert_eq!(unreadable, [1, 2, 2, 1, 1]);

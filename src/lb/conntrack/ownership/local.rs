@@ -53,7 +53,7 @@ impl Flows {
     }
 
     pub(super) fn is_alive(&self, node: &NodeId) -> bool {
-        self.live.get(node).is_some_and(|peer| peer.standing == Liveness::Alive)
+        self.live.get(node).is_some_and(|peer| peer.liveness == Liveness::Alive)
     }
 
     fn update_own(
