@@ -183,7 +183,8 @@ impl SimFleet {
 
     /// Advances time, and panics if an invariant is violated.
     pub(crate) fn run(&mut self, world: &mut World, span: Duration) {
-        let (begin, end) = (world.now, world.now + micros(span));
+        let begin = world.now;
+        let end = world.now + micros(span);
         while world.now < end {
             while let Some(first) = self.plans.first_entry().filter(|first| *first.key() <= world.now) {
                 let plan = first.remove();

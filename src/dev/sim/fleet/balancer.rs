@@ -62,7 +62,8 @@ struct CachedViews {
 
 impl CachedViews {
     fn of(tables: &Tables) -> Self {
-        let (health, drains) = (tables.fleet.health.views(), tables.fleet.drains.views());
+        let health = tables.fleet.health.views();
+        let drains = tables.fleet.drains.views();
         let status = |name| health.look(name, |view| view.map(|view| view.status));
         Self {
             is_down: BACKENDS.map(|name| status(name) == Some(HealthStatus::Unhealthy)),
@@ -355,7 +356,9 @@ impl SimBalancer {
 
     /// A packet of a connection has come.
     pub(super) fn forward(&mut self, number: u16, now: u64) {
-        let (key, moment, quiet) = (flow_key(number), Duration::from_micros(now), &mut Changes::new(false));
+        let key = flow_key(number);
+        let moment = Duration::from_micros(now);
+        let quiet = &mut Changes::new(false);
         if !self.tables.flows.update(&key, moment, quiet, |flow| flow.packets += 1) {
             self.tables.flows.insert(key, Flow { packets: 10, ..Flow::new(None) }, moment, quiet);
         }

@@ -24,7 +24,8 @@ pub(super) struct OpenedCircuit {
 impl SimFleet {
     /// Has a balancer open a breaker, unless the last one is still being checked.
     pub(super) fn trip(&mut self, world: &mut World, host: usize, period: Duration) {
-        let (since, ends) = (world.now, world.now + micros(period));
+        let since = world.now;
+        let ends = world.now + micros(period);
         let backend = match &self.circuit {
             Some(last) if since < last.ends + 4 * micros(check::KNOWN_BY) => return,
             Some(last) => (last.backend + 1) % BACKENDS.len(),
@@ -32,7 +33,8 @@ impl SimFleet {
         };
         let Some(balancer) = &mut self.hosts[host].balancer else { return };
         let breaker = Breaker { state: CircuitState::Open, error_rate: 1.0, period, recovered: false };
-        let (tables, until) = (&mut balancer.tables, Some(Duration::from_micros(ends)));
+        let tables = &mut balancer.tables;
+        let until = Some(Duration::from_micros(ends));
         tables.step(Duration::from_micros(since), |fleet, effects| {
             fleet.circuits.report(BACKENDS[backend], breaker, until, &mut effects.circuits);
         });
@@ -62,7 +64,8 @@ impl SimFleet {
         let (Some(circuit), Some(balancer)) = (&mut self.circuit, &self.hosts[host].balancer) else {
             return Ok(());
         };
-        let (opener, path) = (&self.hosts[circuit.host], self.paths[host][circuit.host]);
+        let opener = &self.hosts[circuit.host];
+        let path = self.paths[host][circuit.host];
         let is_open = balancer.sees_breaker(circuit.backend);
         if opener.zone != self.hosts[host].zone {
             return if is_open { Err("a circuit of another zone is open".into()) } else { Ok(()) };

@@ -71,7 +71,8 @@ impl SimFleet {
             }
             FleetEvent::Backend => {
                 let backend = world.rng.usize(..BACKENDS.len());
-                let (zone, is_everywhere) = (world.rng.usize(..self.backends.len()), world.rng.bool());
+                let zone = world.rng.usize(..self.backends.len());
+                let is_everywhere = world.rng.bool();
                 let state = match (self.backends[zone][backend], world.rng.bool()) {
                     (Condition::Well, true) => Condition::Hangs,
                     (Condition::Well, false) => Condition::Refuses,
@@ -121,8 +122,9 @@ impl SimFleet {
     /// An operator drains a backend through some balancer; `false` if it is drained already.
     pub(super) fn order(&mut self, world: &mut World, backend: usize) -> bool {
         let Some(host) = self.any(world) else { return false };
-        let (now, host, target) =
-            (Duration::from_micros(world.now), &mut self.hosts[host], BACKENDS[backend]);
+        let now = Duration::from_micros(world.now);
+        let host = &mut self.hosts[host];
+        let target = BACKENDS[backend];
         let Some(balancer) =
             host.balancer.as_mut().filter(|it| it.tables.fleet.drains.keys(target).is_empty())
         else {

@@ -60,8 +60,10 @@ pub(crate) struct Tables {
 
 impl Tables {
     pub(crate) fn new(id: &NodeId, pid: Pid, ttl: Duration, now: Moment) -> Self {
-        let (due, promoted) = (Mailbox::default(), Mailbox::default());
-        let (turns, taken) = (Arc::clone(&due), Arc::clone(&promoted));
+        let due = Mailbox::default();
+        let promoted = Mailbox::default();
+        let turns = Arc::clone(&due);
+        let taken = Arc::clone(&promoted);
         let turns = move |targets: Vec<_>| turns.lock().expect("no thread panics with it").extend(targets);
         let taken = move |flows: Vec<(FlowKey, Handover)>| {
             let flows = flows.into_iter().filter(|(_, handover)| matches!(handover, Handover::Taken { .. }));

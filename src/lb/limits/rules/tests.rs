@@ -195,7 +195,8 @@ proptest! {
         edits in prop::collection::vec(("[a-d]", prop::option::of("[aé*]{1,5}")), 0..10),
         key in "[aé]{0,5}",
     ) {
-        let (mut index, mut naive) = (RuleIndex::default(), BTreeMap::new());
+        let mut index = RuleIndex::default();
+        let mut naive = BTreeMap::new();
         for (name, keys) in edits {
             let rule = keys.as_ref().map(|keys| LimitRule::new(keys, Rate::per_second(1)));
             index.set(&name.as_str().into(), rule.as_ref());
