@@ -274,7 +274,7 @@ impl<'de> Deserialize<'de> for Backend {
 /// With [`enabled = false`](crate::Config::enabled) the list takes writes too, and belongs to this process alone. If the
 /// node is switched on later, the cluster's list replaces it.
 ///
-/// A cheap handle; the table is detached when the last clone is dropped.
+/// Clones are cheap. The table is detached when the last clone is dropped.
 ///
 /// # Examples
 /// ```
@@ -313,7 +313,7 @@ impl Backends {
     /// Attaches the table.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Ok(Self(Arc::new(AttachedTable::attach(cluster, SharedList::new(cluster.node_id()), check_record)?)))
     }

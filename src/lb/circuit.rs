@@ -106,7 +106,7 @@ impl CircuitView {
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::lb::{CircuitBreakers, CircuitRule, CircuitState};
+/// use phalanx::lb::circuit::{CircuitBreakers, CircuitRule, CircuitState};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let breakers = CircuitBreakers::attach_with(cluster, CircuitRule::AtLeast(2))?;
 /// breakers.open("backend-7", 0.6, Duration::from_secs(30))?;
@@ -119,7 +119,7 @@ impl CircuitView {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub enum CircuitRule {
-    /// The most severe: open beats half-open beats closed. The default.
+    /// The most severe breaker decides: open beats half-open beats closed. The default.
     #[default]
     MostSevere,
     /// Open if at least this many breakers are open; half-open if this many are open or half-open. With `AtLeast(2)`,
@@ -246,13 +246,13 @@ impl ViewRule for Circuits {
 ///
 /// Where nodes have zones ([`Config::zone`](crate::Config::zone)), a circuit is open in the zone whose nodes opened it.
 ///
-/// A cheap handle; the table is detached when the last clone is dropped. While the cluster is stopped, the table keeps
+/// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is stopped, the table keeps
 /// its last view. With `sync-circuit-breaker = false` it shows only this node's breakers.
 ///
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::lb::{CircuitBreakers, CircuitState};
+/// use phalanx::lb::circuit::{CircuitBreakers, CircuitState};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let breakers = CircuitBreakers::attach(cluster)?;
 /// breakers.open("backend-7", 0.6, Duration::from_secs(30))?;
@@ -281,7 +281,7 @@ impl CircuitBreakers {
     /// Attaches a table with the default rule.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Self::attach_with(cluster, CircuitRule::default())
     }

@@ -60,7 +60,7 @@ pub enum CheckKind {
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{Health, HealthStatus};
+/// use phalanx::lb::health::{Health, HealthStatus};
 /// let mut health = Health::unhealthy("connection refused");
 /// health.consecutive_failures = 3;
 /// assert_eq!(health.status, HealthStatus::Unhealthy);
@@ -92,7 +92,8 @@ pub struct Health {
     /// The address of the checked service, if the observer knows it.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "address")]
     pub address: Option<SocketAddr>,
-    /// The check got no connection. A [floor](super::FloorRules) keeps a failing backend in use only where this is not so.
+    /// The check could not connect. If a [floor](super::FloorRules) must keep failing backends in use, it prefers those
+    /// that accept connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreachable: bool,
     /// The observer was away since, and has not checked again.
@@ -126,7 +127,7 @@ const CHECK_MAX: Duration = Duration::from_secs(30);
 
 const SERVICE: &str = "service:";
 
-/// The target under which to report on a service whose backend's name stands for several services. A
+/// Returns the target under which to report on one service, if one backend name stands for several services. A
 /// [`Fleet`](super::Fleet) does not take such a target for a backend.
 ///
 /// # Examples
@@ -258,7 +259,7 @@ pub enum HealthRule {
     Fraction(f64),
     /// The latest report decides, by version and then by node id.
     Latest,
-    /// A custom function of the target's name and its reports. It must be pure, or nodes will disagree. It runs under
+    /// A custom function of the target's name and its reports. It must be pure, or nodes will disagree. It may run under
     /// the table's lock, so it must be quick and must not use the table. A panic makes the verdict `Unknown`.
     Custom(Arc<CustomRule>),
 }
@@ -283,7 +284,7 @@ impl fmt::Debug for HealthRule {
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{HealthRule, HealthRules, HealthTable};
+/// use phalanx::lb::health::{HealthRule, HealthRules, HealthTable};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = HealthRules::default();
 /// rules.rule = HealthRule::AtLeast(2); // one balancer with a fault of its own takes nothing out
@@ -372,13 +373,13 @@ impl Publishable for CheckTurns {
 ///
 /// The verdict does not depend on the order in which reports arrive.
 ///
-/// A cheap handle; the table is detached when the last clone is dropped. While the cluster is stopped, the table keeps
+/// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is stopped, the table keeps
 /// its last view and accepts reports, which are shared after the start. With `sync-health = false` it shows only this
 /// node's reports.
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{Health, HealthStatus};
+/// use phalanx::lb::health::{Health, HealthStatus};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let table = HealthTable::attach(cluster)?;
 /// table.report("10.0.0.7:8080", Health::unhealthy("connection refused"))?;
@@ -387,7 +388,7 @@ impl Publishable for CheckTurns {
 /// println!("{}", view.reason); // 1 of 1 say it is unhealthy; lb-1: connection refused
 /// # Ok(())
 /// # }
-/// # use phalanx::lb::HealthTable;
+/// # use phalanx::lb::health::HealthTable;
 /// # example(&phalanx::Cluster::new(phalanx::Config::default())?)?;
 /// # Ok::<(), phalanx::Error>(())
 /// ```
@@ -416,7 +417,7 @@ impl HealthTable {
     /// Attaches a table with the default rules.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Self::attach_with(cluster, HealthRules::default())
     }
@@ -488,8 +489,8 @@ impl HealthTable {
         self.0.judge.shown(self.0.table.views().get(target.as_ref()).as_deref())
     }
 
-    /// Returns `false` if the target is known to be unhealthy. Meant for the request path: does not take the table's
-    /// lock.
+    /// Returns `false` if the target is known to be unhealthy. This does not take the table's lock, so it can be called for
+    /// each request.
     #[must_use]
     pub fn is_usable(&self, target: impl AsRef<str>) -> bool {
         let is_down =
@@ -522,8 +523,8 @@ impl HealthTable {
 
     /// Returns whether this node should check a target now. Call it before every check of every target.
     ///
-    /// The first [`HealthRules::checkers`] nodes by rendezvous hashing that have the target check it, by default in each
-    /// zone.
+    /// Rendezvous hashing ranks the nodes that have the target, and the first [`HealthRules::checkers`] of them check it.
+    /// By default each zone has its own checkers.
     ///
     /// Calling this shows that the node has the target. If higher-ranked nodes do not report within 5 to 10 s, this
     /// node takes over. Its report is withdrawn once others check in its place, or when the calls stop for three
@@ -532,7 +533,7 @@ impl HealthTable {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::lb::{Health, HealthTable};
+    /// use phalanx::lb::health::{Health, HealthTable};
     /// # fn example(health: &HealthTable) -> Result<(), phalanx::Error> {
     /// if health.should_check("web-1") {
     ///     health.report("web-1", Health::unhealthy("connection refused"))?;
@@ -549,14 +550,15 @@ impl HealthTable {
     /// error as the reason. If it is not this node's turn, `check` is dropped without being polled. Call it at every
     /// interval for every target, like [`should_check`](Self::should_check).
     ///
-    /// A check that has not ended after 30 s is dropped, and has failed. That needs a running node, or a caller on tokio.
+    /// A check that has not ended after 30 s is dropped, and has failed. This time limit applies only if the node is
+    /// running, or the caller is on a tokio runtime.
     ///
     /// # Errors
     /// Any error of [`report`](Self::report).
     ///
     /// # Examples
     /// ```
-    /// # async fn example(health: &phalanx::lb::HealthTable) -> Result<(), phalanx::Error> {
+    /// # async fn example(health: &phalanx::lb::health::HealthTable) -> Result<(), phalanx::Error> {
     /// health.check_with("web-1", tokio::net::TcpStream::connect("10.0.0.1:80")).await?;
     /// # Ok(())
     /// # }
@@ -592,7 +594,7 @@ impl HealthTable {
     ///
     /// # Examples
     /// ```
-    /// # fn example(health: &phalanx::lb::HealthTable) {
+    /// # fn example(health: &phalanx::lb::health::HealthTable) {
     /// let (due, checks) = std::sync::mpsc::channel();
     /// health.on_turn(move |target| _ = due.send(target.to_owned()));
     /// // The thread that checks waits for `checks`, and for the next interval at most.

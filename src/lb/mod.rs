@@ -21,20 +21,20 @@
 //!
 //! # Which call to use
 //!
-//! | to | use | which |
+//! | to | use | what it does |
 //! |---|---|---|
-//! | **send a request** | [`Pool::pick`], or `Pool::client` with tower | chooses, and counts the request for drains |
-//! | | [`Fleet::try_open`] | counts a request to a backend of your own choice, unless that is out |
+//! | **send a request** | [`Pool::pick`], or `Pool::client` with tower | chooses a backend, and counts the request so that drains wait for it |
+//! | | [`Fleet::try_open`] | counts a request to a backend of your own choice, or refuses it if that backend is out of use |
 //! | **take a backend out** for maintenance | [`Drains::start`] | tells you when its last request has ended everywhere |
-//! | at once, with a reason | [`Backend::disabled`] | keeps its entry, and tracks no request |
-//! | as the end of a shift in weights | a [`Backend::weight`] of 0 | is the same, without a reason |
-//! | for good | [`Backends::remove`] | removes its entry. Drain it first |
-//! | while checks fail | [`Pool::check_every`], or [`HealthTable::report`] for a check of your own | is a vote; the [floor](FloorRules) may overrule it |
-//! | while connections fail | [`Picked::unreachable`], or [`Open::failed`] | opens its circuit after four in a row |
-//! | by a breaker of your own | [`CircuitBreakers::open`] | opens its circuit for a time that you give |
-//! | **ask whether it is in** | [`Fleet::takes_requests`] | combines all of the above, and counts nothing |
-//! | and why not | [`Fleet::view`] | is for people, and too slow for each request |
-//! | by one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | are for programs without a `Fleet`, and know no floor |
+//! | take it out at once, with a reason | [`Backend::disabled`] | keeps its entry in the list, and does not wait for open requests |
+//! | take it out by lowering its weight | a [`Backend::weight`] of 0 | works like `disabled`, but records no reason |
+//! | take it out for good | [`Backends::remove`] | removes its entry. Drain it first |
+//! | take it out while its checks fail | [`Pool::check_every`], or [`HealthTable::report`] for a check of your own | adds a report to the verdict, which the [floor](FloorRules) may overrule |
+//! | take it out while connections fail | [`Picked::unreachable`], or [`Open::failed`] | opens its circuit after four failures in a row |
+//! | take it out by a breaker of your own | [`CircuitBreakers::open`] | opens its circuit for a time that you give |
+//! | **ask whether a backend is in use** | [`Fleet::takes_requests`] | combines all of the above, and counts no request |
+//! | ask why it is not | [`Fleet::view`] | gives the reasons, but is too slow to call for each request |
+//! | ask one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | answers for a program without a `Fleet`, and applies no floor |
 //!
 //! # The tables
 //!
@@ -51,7 +51,7 @@
 //!
 //! # Which reports count
 //!
-//! The fate of a node's report depends on how that node went.
+//! Whether a node's reports still count depends on how that node has gone away.
 //!
 //! | report | while the node runs | after it leaves or restarts | after it hangs, is cut off or dies | when it returns |
 //! |---|---|---|---|---|

@@ -15,11 +15,11 @@ use crate::{Error, Value, util::clock};
 pub struct FlowProtocol(pub u8);
 
 impl FlowProtocol {
-    /// 6.
+    /// TCP, protocol 6.
     pub const TCP: Self = Self(6);
-    /// 17.
+    /// UDP, protocol 17.
     pub const UDP: Self = Self(17);
-    /// 132.
+    /// SCTP, protocol 132.
     pub const SCTP: Self = Self(132);
 }
 
@@ -38,7 +38,7 @@ impl fmt::Display for FlowProtocol {
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{FlowKey, FlowProtocol};
+/// use phalanx::lb::conntrack::{FlowKey, FlowProtocol};
 /// let key = FlowKey::tcp("198.51.100.9:40000".parse()?, "203.0.113.1:443".parse()?);
 /// assert_eq!(key.protocol, FlowProtocol::TCP);
 /// assert_eq!(key.to_string(), "tcp 198.51.100.9:40000 > 203.0.113.1:443");
@@ -201,7 +201,7 @@ fn digit_value(digit: u8) -> Option<u8> {
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::Flow;
+/// use phalanx::lb::conntrack::Flow;
 /// let flow = Flow::new(Some("10.0.0.7:8080".parse()?));
 /// assert_eq!((flow.packets, flow.bytes), (0, 0));
 /// # Ok::<(), std::net::AddrParseError>(())

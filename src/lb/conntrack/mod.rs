@@ -33,7 +33,7 @@ use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock}
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::lb::{Conntrack, ConntrackRules};
+/// use phalanx::lb::conntrack::{Conntrack, ConntrackRules};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = ConntrackRules::default();
 /// rules.ttl = Duration::from_secs(300); // clients may be silent for so long
@@ -81,7 +81,7 @@ impl ConntrackRules {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FlowView {
-    /// The flow: current at its owner, as last shared elsewhere.
+    /// The flow's data. It is current at the owner; other nodes have the copy that the owner last shared.
     pub flow: Flow,
     /// The node that carries the flow.
     pub owner: NodeId,
@@ -105,7 +105,7 @@ pub struct ConntrackStats {
     pub written: u64,
     /// Flows this node took over from dead nodes.
     pub promoted: u64,
-    /// Flows this node left to another that had taken them over.
+    /// Flows that this node gave up because another node had taken them over.
     pub yielded: u64,
     /// Claims left out since their node has more than [`ConntrackRules::max_per_source`].
     pub over_cap: u64,
@@ -148,14 +148,14 @@ impl Publishable for Handovers {
 /// survivor, chosen by rendezvous hashing and notified through [`on_handover`](Self::on_handover). If two nodes take
 /// over the same flow, one yields and is notified too. A returning owner does not reclaim its flows.
 ///
-/// Flows are sent after all other state, at about 75 bytes each over IPv4. A cheap handle; the table is detached when
+/// Flows are sent after all other state, at about 75 bytes each over IPv4. Clones are cheap. The table is detached when
 /// the last clone is dropped.
 ///
 /// Flows make up most records by far. If losing them with their node is acceptable, set `sync-conntrack = false` on all nodes.
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{Conntrack, Flow, FlowKey};
+/// use phalanx::lb::conntrack::{Conntrack, Flow, FlowKey};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 /// let flows = Conntrack::attach(cluster)?;
 /// let key = FlowKey::tcp("198.51.100.9:40000".parse()?, "203.0.113.1:443".parse()?);
@@ -194,7 +194,7 @@ impl Conntrack {
     /// Attaches a table with the default rules.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Self::attach_with(cluster, ConntrackRules::default())
     }
@@ -219,7 +219,8 @@ impl Conntrack {
         self.0.table.act(|logic, now, changes| logic.insert(key.plain(), flow, now, changes))
     }
 
-    /// Replaces a flow's data after packets. Treats ownership and returns like [`seen`](Self::seen).
+    /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns `false`, in the same cases as
+    /// [`seen`](Self::seen).
     #[expect(clippy::must_use_candidate, reason = "a flow that has passed on needs no update")]
     pub fn update(&self, key: &FlowKey, flow: Flow) -> bool {
         let take = |stored: &mut Flow| stored.replace(flow);
@@ -268,9 +269,9 @@ impl Conntrack {
     ///
     /// # Examples
     /// ```
-    /// # fn example(flows: &phalanx::lb::Conntrack) {
+    /// # fn example(flows: &phalanx::lb::conntrack::Conntrack) {
     /// use std::{collections::HashMap, sync::{Arc, Mutex}};
-    /// use phalanx::lb::Handover;
+    /// use phalanx::lb::conntrack::Handover;
     /// let path = Arc::new(Mutex::new(HashMap::new())); // what is forwarded here; locked around each `insert`, too
     /// let (table, forwarded) = (flows.clone(), Arc::clone(&path));
     /// flows.on_handover(move |key, handover| {

@@ -209,7 +209,7 @@ impl TableLogic for CounterLogic {
 /// this node reads it at once. Subscribers and other nodes lag by up to a tenth of the window plus the network delay, so
 /// a limit that must hold needs [`Limits`](super::Limits).
 ///
-/// A cheap handle; the table is detached when the last clone is dropped.
+/// Clones are cheap. The table is detached when the last clone is dropped.
 ///
 /// # Examples
 /// ```
@@ -253,7 +253,7 @@ impl Counters {
     /// Attaches a table of counters.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let logic = CounterLogic::new(cluster.node_id());
         let windows = Arc::clone(&logic.windows);

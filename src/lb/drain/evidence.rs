@@ -21,7 +21,7 @@ pub struct Carried {
     pub obeys: bool,
 }
 
-/// The evidence on a drain, of one balancer or of all.
+/// The progress of a drain, as one balancer or all of them together report it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -142,7 +142,7 @@ pub struct PoolServer {
 }
 
 impl PoolServer {
-    /// The targets of the orders that apply to this server but not to all of its name.
+    /// The targets by which an order can name this server apart from others with its name: `pool/name`, and its address.
     pub fn scopes(&self) -> impl Iterator<Item = String> + use<> {
         let in_pool = (!self.pool.is_empty()).then(|| format!("{}/{}", self.pool, self.name));
         in_pool.into_iter().chain(self.address.map(|address| address.to_string()))
@@ -213,7 +213,8 @@ impl Unused {
         Self { pool: pool.into(), cause, why: why.into(), is_used_elsewhere: false }
     }
 
-    /// The reason at a balancer that obeys an order, which may have ended meanwhile.
+    /// Creates the reason for a backend that the balancer keeps out because of an order. That order may have ended
+    /// meanwhile.
     #[must_use]
     pub fn by_order() -> Self {
         Self::new("", UnusedCause::Pending, "an order keeps it out")
@@ -242,15 +243,15 @@ pub struct BalancerView {
     /// The draining backends to which requests can still begin, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lingering: BTreeMap<String, String>,
-    /// The backends whose drain an old worker lacks, each with that worker's description. Such a backend is drained once
-    /// the worker has left it alone for a while, but a strict wait goes on until the worker has exited. An agent that
-    /// cannot see a balancer's processes enters its drained backends here too.
+    /// The backends whose drain an old worker process does not know of, each with that worker's description. Such a backend
+    /// is drained once the worker has not used it for a while, but a strict wait goes on until the worker has exited. An
+    /// agent that cannot see a balancer's processes enters its drained backends here too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<String, String>,
     /// The drained backends for which the evidence proves less than usual, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub caveats: BTreeMap<String, String>,
-    /// A trouble of the whole balancer.
+    /// A fault that affects the whole balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<BalancerStatus>,
     /// The balancer obeys orders for the [scopes](PoolServer::scopes) of its `servers`, and reports on them in `carried`.
@@ -259,7 +260,7 @@ pub struct BalancerView {
     /// The names of the backends in each pool of the balancer's own configuration.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, Vec<String>>,
-    /// The balancer's servers. Other nodes get them only up to a few thousand.
+    /// The balancer's servers. An answer to another node's query omits them if there are thousands.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<PoolServer>,
     /// The pools from which the balancer can take backends; `None` if that is not known. A silent balancer without a report
@@ -271,7 +272,7 @@ pub struct BalancerView {
     #[serde(skip)]
     pub follows_only_list: bool,
     /// The [ids](super::Order::id) of the latest orders that were known before the balancer was read. The report confirms
-    /// no other drain, not even by lacking its backend. With `None`, it counts for all.
+    /// no other drain, even if it does not list that drain's backend. With `None`, it can confirm every drain.
     #[serde(skip)]
     pub read_after: Option<BTreeSet<String>>,
 }
@@ -351,7 +352,7 @@ impl BalancerView {
         self.carried.extend(part.carried);
     }
 
-    /// Judges the balancer as a whole.
+    /// Returns the condition of the balancer as a whole.
     #[must_use]
     pub fn status(&self) -> BalancerStatus {
         match (&self.fault, self.unknown.first_key_value()) {

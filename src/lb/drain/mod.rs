@@ -57,7 +57,7 @@ const REST_MIN: Duration = Duration::from_secs(1);
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::lb::Drain;
+/// use phalanx::lb::drain::Drain;
 /// let mut drain = Drain::new("web", "alice", "kernel update");
 /// drain.deadline = Some(Duration::from_secs(3_600));
 /// ```
@@ -100,7 +100,7 @@ pub struct Drain {
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::lb::{DrainRules, Drains};
+/// use phalanx::lb::drain::{DrainRules, Drains};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = DrainRules::default();
 /// rules.absence = Duration::from_secs(300); // a balancer that hangs may take five minutes to come back
@@ -113,14 +113,14 @@ pub struct Drain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DrainRules {
-    /// How long a drain waits for a node that may still have connections: it vanished without leaving, or left while its
-    /// [`Fleet`](super::Fleet) counted some. A program also has this long to show that it has the target, by reporting
-    /// progress or by calling [`Drains::is_active`] in the second half of the period. A shorter time risks the
-    /// connections of balancers that come back; a longer one keeps drains waiting for dead nodes. Default: 60 s.
+    /// How long a drain waits for a node that may still have connections: one that vanished without leaving, or that left
+    /// while its [`Fleet`](super::Fleet) counted open requests. A program also has this long to show that it has the
+    /// target, by reporting progress or by calling [`Drains::is_active`] in the second half of the period. A shorter time
+    /// risks the connections of balancers that come back; a longer one keeps drains waiting for dead nodes. Default: 60 s.
     pub absence: Duration,
-    /// Whether a node that has left is waited for like a vanished one if it has not said whether its balancers outlast
-    /// it. Only a [`Fleet`](super::Fleet) of this version says so; an agent of an earlier version does not, and its
-    /// balancer goes on serving. Agents set this. Default: `false`.
+    /// Whether drains also wait for a node that has left without reporting whether its balancers keep running. They then
+    /// treat it like a vanished node. A [`Fleet`](super::Fleet) of this version reports that. An agent of an earlier
+    /// version does not, although its balancer goes on serving. Agents set this. Default: `false`.
     pub doubts_leavers: bool,
 }
 
@@ -209,11 +209,12 @@ pub struct NodeProgress {
     /// The reason why the node does not obey the order: a pool is at its floor, or the node is frozen or only observes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
-    /// A balancer of the node that cannot tell whether the target gets requests, with the cause.
+    /// Set if one of the node's balancers cannot tell whether the target gets requests. The text names that balancer and
+    /// the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
-    /// A balancer's old worker that could not be told of the order, and that `done` disregards because it has left the
-    /// target alone for a while. It may still send a request.
+    /// Describes an old worker process of a balancer that could not be given the order. `done` disregards it, because it
+    /// has not used the target for a while. It may still send a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_worker: Option<String>,
     /// The reason why `done` proves less than usual at a balancer of the node.
@@ -232,7 +233,7 @@ pub struct DrainView {
     pub state: DrainState,
     /// The orders in force, the latest last. The commands keep one for each author and reason.
     pub orders: Vec<Order>,
-    /// The open connections left, of all nodes.
+    /// The number of connections that are still open, summed over all nodes.
     pub open: u64,
     /// The nodes that have not reported completion.
     pub waiting_for: BTreeSet<NodeId>,
@@ -249,17 +250,16 @@ pub struct DrainView {
 /// stopped. An order wins over a concurrent cancel, which ends only the orders that its node has seen.
 ///
 /// The target is drained once every node that has it has called [`complete`](Self::complete). The drain does not wait
-/// for a node that left, unless its [balancer](super::Fleet::balancer) outlasts it. It waits for that and for a vanished
-/// node for a minute ([`DrainRules::absence`]) or until that is
-/// [forgotten](crate::Cluster::forget). A program that neither reports progress nor keeps calling
-/// [`is_active`](Self::is_active) for a minute is assumed not to have the target; [`set_serving`](Self::set_serving)
-/// avoids that wait.
+/// for a node that left, unless its [balancer](super::Fleet::balancer) keeps running. For such a node, and for one that has
+/// vanished, it waits a minute ([`DrainRules::absence`]) or until the node is [forgotten](crate::Cluster::forget). A
+/// program that neither reports progress nor keeps calling [`is_active`](Self::is_active) for a minute is assumed not to
+/// have the target; [`set_serving`](Self::set_serving) avoids that wait.
 ///
-/// A cheap handle; the table is detached when the last clone is dropped.
+/// Clones are cheap. The table is detached when the last clone is dropped.
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{Drain, DrainState, Drains};
+/// use phalanx::lb::drain::{Drain, DrainState, Drains};
 /// # use phalanx::{Authority, Cluster, Config, NodeId};
 /// # async fn example() -> Result<(), phalanx::Error> {
 /// # let mut config = Config::default();
@@ -304,7 +304,7 @@ impl Drains {
     /// Attaches a table with the default rules.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Self::attach_with(cluster, DrainRules::default())
     }
@@ -444,7 +444,7 @@ impl Drains {
         self.0.table.views().look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
-    /// Whether a target takes new connections. Meant for the request path: does not take the table's lock.
+    /// Whether a target takes new connections. This does not take the table's lock, so it can be called for each request.
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
@@ -483,7 +483,7 @@ impl Drains {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// use phalanx::lb::{Drain, Drains};
+    /// use phalanx::lb::drain::{Drain, Drains};
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::default();

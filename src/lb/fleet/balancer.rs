@@ -55,7 +55,7 @@ impl Balancer {
         });
     }
 
-    /// Replaces all that was reported of the balancer, except its [pools](Self::report_pools), in one step.
+    /// Replaces the balancer's whole report, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
         if self.fleet.reports().get(&self.name).is_none_or(|last| **last != view) {
             self.fleet.change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
@@ -72,7 +72,7 @@ impl Balancer {
         self.update(|balancer| balancer.is_silent = true);
     }
 
-    /// Reports that nothing can be said of the balancer's backends, and why. Their drains wait for the next report.
+    /// Reports that the load on the balancer's backends is unknown, and why. Their drains wait for the next report.
     pub fn report_silence(&self, fault: BalancerStatus) {
         self.update(|balancer| {
             balancer.is_silent = true;
@@ -91,7 +91,7 @@ impl Balancer {
     ///
     /// # Examples
     /// ```
-    /// # async fn example(nginx: phalanx::lb::Balancer) {
+    /// # async fn example(nginx: phalanx::lb::external::Balancer) {
     /// # let count_connections = std::collections::BTreeMap::new;
     /// let mut queries = nginx.load_queries();
     /// while let Some(query) = queries.recv().await {

@@ -17,7 +17,7 @@ const WAIVER_LASTS: Duration = Duration::from_secs(600);
 
 impl Fleet {
     /// The shared list as this node follows it, by name. Unlike [`Backends::all`](crate::lb::Backends::all), it keeps a
-    /// removed entry that the floor holds, has no address outside the allowed networks, and stands still while the node
+    /// removed entry that the floor holds, has no address outside the allowed networks, and does not change while the node
     /// is frozen. A balancer should take its backends from here.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
@@ -162,7 +162,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns those of the addresses of a backend's host name that lie in the
+    /// Takes the addresses to which a backend's host name has resolved, and returns those that lie in the
     /// [allowed networks](super::FleetRules::backend_networks). If none does, the backend's view says so.
     pub fn allowed_addresses(&self, name: impl AsRef<str>, resolved: &[SocketAddr]) -> Vec<SocketAddr> {
         let networks = &self.0.local.networks;
@@ -188,8 +188,8 @@ impl Fleet {
     }
 
     /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains that it has now, and
-    /// follows only its own checks and breakers. Drains that it does not obey name it. Needs no network. Returns whether
-    /// the node was not frozen yet.
+    /// follows only its own checks and breakers. A drain that it does not obey shows this node as the cause of the wait.
+    /// The call needs no network. Returns `false` if the node was frozen already.
     ///
     /// # Errors
     /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The node is frozen all

@@ -108,8 +108,8 @@ pub struct FleetRules {
     /// How long a circuit stays open after too many requests [failed](Open::failed): 1 ms to 366 days. A longer time
     /// avoids more failures; a shorter one brings a recovered backend back sooner. Default: 10 s.
     pub open_for: Duration,
-    /// The least part of each pool that keeps taking requests at this node. By default no order is held, and other nodes'
-    /// checks and circuits never empty a pool.
+    /// The floor: the smallest part of each pool that keeps taking requests at this node. By default it holds back no
+    /// order, and other nodes' checks and circuits never empty a pool.
     pub min_ready: FloorRules,
     /// The networks in which listed addresses may lie. For an address outside them, [`Fleet::entries`] and the views keep
     /// the previous one. Default: empty, which allows all.
@@ -155,7 +155,7 @@ impl Default for FleetRules {
 /// Let a [`pool`](Self::pool) choose the backend of each request. A program that chooses for itself calls
 /// [`try_open`](Self::try_open), and keeps the guard until the request ends.
 ///
-/// A cheap handle; a table is detached when the last clone of both the fleet and the table is dropped.
+/// Clones are cheap. A table is detached when the last clone of both the fleet and the table is dropped.
 ///
 /// # Drains
 ///
@@ -169,7 +169,7 @@ impl Default for FleetRules {
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{BackendState, Drain, Fleet};
+/// use phalanx::lb::{BackendState, Fleet, drain::Drain};
 /// # use phalanx::{Authority, Cluster, Config, NodeId};
 /// # async fn example() -> Result<(), phalanx::Error> {
 /// # let mut config = Config::default();
@@ -239,7 +239,7 @@ impl Fleet {
     /// Attaches the tables with the default rules.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one of them; [`Error::NoThread`]; [`Error::System`].
+    /// [`Error::TableAttached`] if one of these tables is attached already; [`Error::NoThread`]; [`Error::System`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Self::attach_with(cluster, FleetRules::default())
     }
@@ -306,8 +306,8 @@ impl Fleet {
         view
     }
 
-    /// Every backend that the shared list, a check, a circuit, a drain or a balancer of this node has. From this call on,
-    /// drains [wait for the program](Self#drains).
+    /// Returns the view of every backend that is known from the shared list, a check, a circuit, a drain or a balancer of
+    /// this node. From this call on, drains [wait for the program](Self#drains).
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, BackendView> {
         self.0.note_steering();

@@ -9,7 +9,8 @@ use crate::lb::{Breaker, CircuitState};
 
 impl Fleet {
     /// Counts a request until the guard is dropped, if the backend [takes requests](Self::takes_requests). A drain either
-    /// prevents the request or waits for it. With `takes_requests` and `opened`, it can complete between the two calls.
+    /// prevents the request or waits for it. Calling `takes_requests` and then `opened` is not as safe, because a drain can
+    /// complete between the two calls.
     ///
     /// # Examples
     /// ```
@@ -34,8 +35,8 @@ impl Fleet {
     }
 
     /// Whether this node may send new requests to a backend: it is not disabled, draining or unhealthy, and its circuit
-    /// lets them pass, or the [floor](crate::lb::FloorRules) keeps it. An unknown backend takes requests. Meant for the
-    /// request path: does not take the fleet's lock.
+    /// lets them pass, or the [floor](crate::lb::FloorRules) keeps it. An unknown backend takes requests. This does not
+    /// take the fleet's lock, so it can be called for each request.
     #[must_use]
     pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
         let name = name.as_ref();
@@ -101,11 +102,12 @@ impl Open {
         self.count.failures.note_success();
     }
 
-    /// Reports that the request failed. Four failures in a row, or half of the requests for a while, open the backend's
-    /// circuit in the whole zone for [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure
+    /// Reports that the request failed. If four requests in a row fail, or half of the recent ones, the backend's circuit
+    /// opens in the whole zone for [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure
     /// opens it again.
     ///
-    /// Report only what no client can provoke, such as a refused connection. A 5xx status may come from one broken page.
+    /// Report only failures that no client can provoke, such as a refused connection. A 5xx status may come from one broken
+    /// page.
     pub fn failed(&self) {
         if let Some(fleet) = self.fleet.upgrade() {
             fleet.note_failure(&self.count);

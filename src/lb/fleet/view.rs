@@ -40,7 +40,7 @@ impl fmt::Display for BackendState {
     }
 }
 
-/// All that is known of a backend.
+/// A backend's state at this node, with its entry, health, circuit and drain.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackendView {

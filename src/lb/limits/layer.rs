@@ -31,7 +31,7 @@ type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{LimitLayer, Limits, Rate};
+/// use phalanx::lb::limits::{LimitLayer, Limits, Rate};
 /// # fn example(limits: Limits) -> axum::Router {
 /// let layer = LimitLayer::new(limits, Rate::per_second(100), |request| {
 ///     Some(request.headers.get("x-user")?.to_str().ok()?.to_owned())
@@ -76,7 +76,7 @@ impl LimitLayer {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::lb::{LimitLayer, LimitRules, Limits};
+    /// use phalanx::lb::limits::{LimitLayer, LimitRules, Limits};
     /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
     /// // phalanx limits set users 'api/user=*' 100/s
     /// let layer = LimitLayer::by_rules(Limits::attach(cluster)?, LimitRules::attach(cluster)?, |request| {
@@ -93,8 +93,8 @@ impl LimitLayer {
         Self::with(limits, Rates::ByRules(rules), Arc::new(key))
     }
 
-    /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. Less than a round trip makes
-    /// decisions [less exact](Limits#bounds).
+    /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. A wait shorter than a
+    /// round trip makes decisions [less exact](Limits#bounds).
     pub fn wait(self, wait: Duration) -> Self {
         Self { wait: Some(wait), ..self }
     }

@@ -61,19 +61,19 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// Rate and concurrency limits that hold over all nodes together.
 ///
 /// Each key has a *keeper* among the nodes that attach `Limits`. The keeper has the key's bucket, and copies it to a *deputy*.
-/// A request that [may wait](Self::check_within) for a round trip asks the keeper, unless it is fair and far below a large limit.
-/// Any other is decided from memory, and reported to the keeper afterwards. A restart, a join, a leave or a failure neither
-/// refills nor charges a bucket.
+/// A request that [may wait](Self::check_within) for a round trip asks the keeper, unless its limit is fair, large and far
+/// from used up. Any other request is decided from this node's memory, and reported to the keeper afterwards. A restart, a
+/// join, a leave or a failure neither refills nor charges a bucket.
 ///
 /// A key and a limit together name a bucket. One key can thus have 10 a second and 100 a minute, and a changed limit
 /// starts with a full bucket unless the charge [keeps its use](Charge::keeping_use).
 ///
-/// A cheap handle; the node gives up its keys when the last clone and the last lease are dropped. Keep one until
+/// Clones are cheap. The node gives up its keys when the last clone and the last lease are dropped. Keep one until
 /// [`Cluster::stop`] has returned, so that the node hands its buckets over.
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{Concurrency, Decision, Limits, Rate};
+/// use phalanx::lb::limits::{Concurrency, Decision, Limits, Rate};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let limits = Limits::attach(cluster)?;
 /// match limits.check("192.0.2.7", Rate::per_second(100).burst(50)) {
@@ -98,22 +98,24 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// | Requests that do not wait | each node may allow what it last heard was left; the bucket then repays the debt | each of n nodes has 1/n of the limit, and borrows more; a share of less than one request denies a first request |
 /// | A partition | each side allows the limit | the keeper and the deputy each have half of what was left |
 /// | The keeper or the deputy is dead | no change | half of what was left and of the refill, until the node returns, is [forgotten](Cluster::forget) or is replaced |
-/// | Both are lost at once | the bucket continues from what other nodes last heard | denied until then; afterwards like fair |
+/// | The keeper and the deputy are lost at once | the bucket continues from what other nodes last heard | denied until they return, are forgotten or are replaced; afterwards like fair |
 /// | Over 1.5 million keys of one limit at a node | the least used keys are forgotten | new keys are denied |
 ///
 /// Requests of the last two round trips before a keeper is lost or changes may be allowed a second time. If some strict
-/// requests of one key wait and others do not, those that do not may be ahead by their node's share, which is repaid.
+/// requests of one key wait and others do not, those that do not wait may exceed the limit by their node's share. The
+/// bucket repays that later.
 ///
-/// A node that starts alone behind a partition is a fleet of its own, and so is a side that grows to the size of the whole.
-/// After a partition, a fair limit keeps the higher count of the sides, and a strict one their sum. If the key's keeper died
-/// before the partition, a strict limit also keeps only the higher count.
+/// A node that starts alone behind a partition counts as a fleet of its own. So does a side of a partition that grows as
+/// large as the whole fleet was. After a partition, a fair limit keeps the higher count of the sides, and a strict one
+/// their sum. If the key's keeper died before the partition, a strict limit also keeps only the higher count.
 ///
 /// The bound on keys is 3 million for all limits of a node together. Buckets are not stored, so a stop of all nodes refills
-/// them. The first node of a cluster denies strict requests until it is synced, which takes 3 s, also after its upgrade.
+/// them. The first node of a cluster denies strict requests until it is synced, which takes 3 s. It does so after an
+/// upgrade too.
 ///
-/// A dead node is replaced when the fleet is as large as before, under any names. If a fleet shrinks because nodes are killed,
-/// forget them, or some strict keys stay at half their limit. A dead keeper changes nothing for a fair limit once a request
-/// has waited 0.4 s for it.
+/// A dead node counts as replaced once the fleet has as many nodes as before, whatever their names. If a fleet shrinks
+/// because nodes are killed, forget them, or some strict keys stay at half their limit. A dead keeper changes nothing for a
+/// fair limit once a request has waited 0.4 s for it.
 ///
 /// Where sites meet at a hub, the hub's nodes keep all keys if they serve limits. A hub of one node has its deputies in the
 /// spokes. If the hub serves no limits, spokes that cannot reach each other allow a fair limit each, and deny the strict keys
@@ -121,12 +123,12 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 ///
 /// While the fleet has a node of 0.1.1, a strict key that has half of its limit is charged twice for each request. While a
 /// node that serves limits is too old to know keepers, each of n nodes owns 1/n of every limit and borrows more. A restart
-/// then refills that node's share, and each node may be one request ahead of a small fair limit. When the last such node has
+/// then refills that node's share, and each node may exceed a small fair limit by one request. When the last such node has
 /// gone, a client can get one more burst at most.
 ///
 /// Leases have no keeper. Each node owns 1/n of a concurrency limit and borrows more, for 16,384 keys at a time, or
-/// 131,072 / n in a fleet of over 8. A fair lease that does not wait may be one ahead at each node. A dead node's fair leases
-/// end when it is declared dead, and its strict ones when it returns, is forgotten or is replaced.
+/// 131,072 / n in a fleet of over 8. If fair leases do not wait, each node may exceed the limit by one. A dead node's fair
+/// leases end when it is declared dead, and its strict ones when it returns, is forgotten or is replaced.
 #[derive(Clone)]
 pub struct Limits(Arc<LimitService>);
 
@@ -142,7 +144,7 @@ impl Limits {
     /// The first call in a process calibrates a clock. That takes under a millisecond, or up to 200 ms on a busy host.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if `Limits` are attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let limits = Self(Arc::new(LimitService::attach(cluster.driver())?));
         #[cfg(feature = "metrics")]
@@ -172,8 +174,8 @@ impl Limits {
         self.check_now(key.as_ref(), rate.0, false, cost)
     }
 
-    /// Decides a request, and waits up to `wait`, or 2 s, for the key's keeper. It does not wait for the bucket to refill.
-    /// [`usual_wait`](Self::usual_wait) is long enough.
+    /// Decides a request, and waits up to `wait` for the key's keeper, but never more than 2 s. It does not wait for the
+    /// bucket to refill. [`usual_wait`](Self::usual_wait) is long enough.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -227,7 +229,8 @@ impl Limits {
         decisions
     }
 
-    /// A wait in which the farthest keeper can answer: two round trips and 50 ms for a busy host, and a second at most.
+    /// Returns a wait that is long enough for the farthest keeper to answer: two round trips, plus 50 ms for a busy host.
+    /// It is never more than a second.
     #[must_use]
     pub fn usual_wait(&self) -> Duration {
         (2 * self.round_trip() + Duration::from_millis(50)).min(Duration::from_secs(1))
@@ -265,8 +268,8 @@ impl Limits {
         charge::inspect(cluster, charge, false).await
     }
 
-    /// Refills a charge's bucket at all nodes, and returns its state before. Strict requests that do not wait get back nothing
-    /// of the shares that they have used.
+    /// Refills a charge's bucket at all nodes, and returns its previous state. This does not refill the nodes' shares, from
+    /// which strict requests that do not wait are served.
     ///
     /// # Errors
     /// The errors of [`usage`](Self::usage); [`Error::Forbidden`] if this node may not write limit rules.
@@ -283,7 +286,7 @@ impl Limits {
         decision.is_allowed().then(|| self.lease(key, limit))
     }
 
-    /// Opens a lease, and waits up to `wait` for a share that peers may have. It does not wait for leases to end.
+    /// Opens a lease, and waits up to `wait` to borrow a share from the peers. It does not wait for leases to end.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -314,7 +317,7 @@ impl Limits {
         timeout(limit, self.state().is_ready.subscribe().wait_for(|is_ready| *is_ready)).await.is_ok()
     }
 
-    /// The counts of this node.
+    /// Returns this node's statistics.
     #[must_use]
     pub fn stats(&self) -> LimitStats {
         let state = self.state();

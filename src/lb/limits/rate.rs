@@ -15,12 +15,13 @@ const DAY: u64 = 24 * HOUR;
 /// The longest period, and the longest wait that a denial names.
 pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
 
-/// The side on which a limit errs. [`Limits`](super::Limits#bounds) states the bounds.
+/// Whether a limit allows or denies a request when it is in doubt. [`Limits`](super::Limits#bounds) states the bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LimitMode {
-    /// A request that cannot ask in time is allowed and repaid later, and each side of a partition allows the whole limit.
+    /// A request that cannot ask its keeper in time is allowed and repaid later, and each side of a partition allows the
+    /// whole limit.
     #[default]
     Fair,
     /// A request that cannot be shown to fit is denied, and all sides of a partition together stay within the limit.
@@ -65,7 +66,7 @@ impl Decision {
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::Rate;
+/// use phalanx::lb::limits::Rate;
 /// let rate = Rate::per_second(100).burst(50).strict();
 /// assert_eq!(rate.to_string(), "100/s burst 50 strict");
 /// assert_eq!("5/min".parse::<Rate>()?, Rate::per_minute(5));

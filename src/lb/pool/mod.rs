@@ -49,10 +49,11 @@ use crate::{Error, types::members::owner_hash, util::shown};
 const POLL: Duration = Duration::from_millis(10);
 
 impl Fleet {
-    /// The backends that the shared list has in this pool. The pool `""` has those that name none.
+    /// Returns the pool of this name in the shared list. The pool `""` has the backends that name no pool.
     ///
-    /// The first call for a name reads the pool, and gives it a [floor](super::FloorRules) of half for health. Later calls
-    /// are one look-up. From the first call on, drains wait for this program only while it has requests open.
+    /// The first call for a name builds the pool, and later calls only look it up. The pool's [floor](super::FloorRules)
+    /// for health is half of its backends, unless the rules set another. From the first call on, drains wait for this
+    /// program only while it has requests open.
     #[must_use]
     pub fn pool(&self, name: impl AsRef<str>) -> Pool {
         Pool { roster: self.roster(name.as_ref()), fleet: self.clone(), scope: PickScope::AllZones }
@@ -67,15 +68,15 @@ impl Fleet {
 ///
 /// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under "The pool".
 /// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
-/// - A drain waits for every pick that it does not prevent.
+/// - A pick either avoids a draining backend, or the drain waits for its request.
 /// - A removed backend gets no further pick.
-/// - No answer that a client can provoke opens a circuit: only [`Picked::unreachable`] counts.
-/// - Health never empties a pool. If other nodes' results would leave less than half, this node follows its own. If those
-///   leave nothing, it uses every backend that no order excludes.
+/// - Only [`Picked::unreachable`] opens a circuit. An error response does not, because a client could provoke it.
+/// - By default, failing checks never empty a pool. If other nodes' results would leave less than half of the backends,
+///   this node follows its own results. If those leave no backend, it uses all that are neither drained nor disabled.
 /// - Host names are resolved in the background, every 30 s, and within
 ///   [`backend_networks`](super::FleetRules::backend_networks). A backend has one address at a time.
 ///
-/// A cheap handle, which keeps its [`Fleet`] attached. It works with [`enabled = false`](crate::Config::enabled) too.
+/// Clones are cheap, and keep their [`Fleet`] attached. A pool works with [`enabled = false`](crate::Config::enabled) too.
 /// There are no drains then; set an entry's [`disabled`](super::Backend::disabled) instead.
 ///
 /// # Examples
@@ -111,8 +112,8 @@ pub struct Pool {
 
 impl Pool {
     /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's weight is ready and
-    /// not set aside. Otherwise it uses all zones, and so it does if the filter of [`pick_where`](Self::pick_where) accepts no backend
-    /// of the zone.
+    /// not set aside. Otherwise it uses all zones. It also does so if the filter of [`pick_where`](Self::pick_where)
+    /// accepts no backend of the zone.
     #[must_use]
     pub fn prefer_zone(self) -> Self {
         Self { scope: PickScope::OwnZoneFirst, ..self }
@@ -153,13 +154,14 @@ impl Pool {
         self.roster.pick(self.scope, None, &|_| true)
     }
 
-    /// Like [`pick`](Self::pick), by a key in place of the load: for caches and sessions.
+    /// Like [`pick`](Self::pick), but chooses by a key and not by load. This suits caches and sessions.
     ///
     /// Balancers that have the same ready backends choose the same one, whatever their releases. Backends get keys in proportion
-    /// to their weights. Only the keys of a backend move when it is drained or set aside, and they return with it. With
+    /// to their weights. When a backend is drained or set aside, only its own keys move, and they return when it does. With
     /// [`prefer_zone`](Self::prefer_zone), each zone chooses among its own.
     ///
-    /// The tables for this take 2 kB for each backend. After each change of the pool, 512 picks each sort one of them again.
+    /// This uses 512 look-up tables, which together take 2 kB for each backend. After a change of the pool, the first pick
+    /// that needs a table sorts it again.
     ///
     /// # Errors
     /// [`NoBackend`], at once, if no backend is ready.
@@ -167,22 +169,24 @@ impl Pool {
         self.roster.pick(self.scope, Some(owner_hash(key.as_ref())), &|_| true)
     }
 
-    /// Whether the pool has a ready backend that it does not use only for its floor. If not, a program can turn to a backup
-    /// pool. Orders, checks and this node's circuits count here; errors that a client can provoke do not.
+    /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in use. If it has none, a
+    /// program can turn to a backup pool. Orders, checks and this node's circuits count here; errors that a client can
+    /// provoke do not.
     #[must_use]
     pub fn has_working(&self) -> bool {
         self.roster.has_working()
     }
 
-    /// Like [`pick`](Self::pick), among the backends that `accept` takes, given a name and its entry. This serves retries,
-    /// sticky sessions and labels. If it refuses most, the pick asks it for every ready backend.
+    /// Like [`pick`](Self::pick), but chooses only among the backends for whose name and entry `accept` returns `true`. Use
+    /// it for retries, sticky sessions and labels. If `accept` refuses most backends, a pick may call it for every ready
+    /// one.
     ///
     /// # Errors
     /// [`NoBackend`] if no ready backend is accepted.
     ///
     /// # Examples
     /// ```
-    /// # fn example(pool: &phalanx::lb::Pool, cookie: &str) -> Result<(), phalanx::lb::NoBackend> {
+    /// # fn example(pool: &phalanx::lb::pool::Pool, cookie: &str) -> Result<(), phalanx::lb::pool::NoBackend> {
     /// let sticky = pool.pick_where(|name, _| name == cookie).or_else(|_| pool.pick())?;
     /// let again = pool.pick_where(|name, _| name != sticky.name())?;
     /// # Ok(())
@@ -199,17 +203,19 @@ impl Pool {
     /// has not ended after `interval` has failed. Three failures mark a backend down, and two successes up. The first
     /// result for a backend counts at once. At most 256 checks run at a time.
     ///
-    /// Below the pool's floor, only the backends stay out whose check has hung, or could not connect. If an error does not show
-    /// whether it could, the node tries a TCP connection itself.
+    /// If so many checks fail that the pool would fall below its floor, it uses failing backends too. It still avoids those
+    /// whose check timed out or could not connect, as long as others remain. If a check's error does not show whether it
+    /// had connected, the node tries a TCP connection to find out.
     ///
-    /// Each pool follows its own check. So every node checks a backend that is in several pools, in each of them.
+    /// Each pool follows its own check. If a backend is in several pools, every node therefore checks it once for each
+    /// pool.
     ///
     /// # Panics
     /// If the future is polled outside a tokio runtime with timers.
     ///
     /// # Examples
     /// ```
-    /// # fn example(pool: &phalanx::lb::Pool) {
+    /// # fn example(pool: &phalanx::lb::pool::Pool) {
     /// tokio::spawn(pool.check_every(std::time::Duration::from_secs(2), tokio::net::TcpStream::connect));
     /// # }
     /// ```

@@ -132,7 +132,7 @@ impl Picked {
     ///
     /// # Examples
     /// ```
-    /// # async fn tunnel(picked: phalanx::lb::Picked, relay: impl Future<Output = ()>) {
+    /// # async fn tunnel(picked: phalanx::lb::pool::Picked, relay: impl Future<Output = ()>) {
     /// tokio::select! {
     ///     () = relay => {}
     ///     () = picked.draining() => println!("closing the connection to {}", picked.name()),
@@ -156,15 +156,16 @@ impl Picked {
     }
 
     /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out. This opens no
-    /// circuit, because a client can provoke it. Errors in a row [set the backend aside](super::Pool). A visitor who leaves
-    /// is no error: report nothing then.
+    /// circuit, because a client can provoke it. Errors in a row [set the backend aside](super::Pool). If the client has
+    /// merely gone away, report nothing.
     pub fn erred(&self) {
         self.erred_with(&"the program has reported an error");
     }
 
-    /// Reports that no connection could be made: it was refused, had no route or timed out. Four of these in a row, or
-    /// half of the requests for a while, open the backend's circuit for
-    /// [`FleetRules::open_for`](crate::lb::FleetRules::open_for). If its host name has another address, that is used first.
+    /// Reports that no connection could be made: it was refused, had no route or timed out. If that happens four times in a
+    /// row, or to half of the recent requests, the backend's circuit opens for
+    /// [`FleetRules::open_for`](crate::lb::FleetRules::open_for). If its host name has another address, the pool tries that
+    /// address first.
     pub fn unreachable(&self) {
         self.unreachable_with(&"no connection could be made");
     }

@@ -8,7 +8,7 @@ use super::PoolMargin;
 use crate::lb::validate;
 use crate::{Error, util::shown};
 
-/// The least part of a pool that must keep taking requests. As text it is a number or a share: `2`, `50%`.
+/// A floor: the smallest part of a pool that must keep taking requests. As text it is a number or a share: `2`, `50%`.
 ///
 /// # Examples
 /// ```
@@ -114,17 +114,19 @@ impl<'de> Deserialize<'de> for MinReady {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FloorRules {
-    /// The floor against checks and circuits. If the fleet's would leave less, this node checks the pool itself and
-    /// follows only its own results. If those leave less too, it uses every backend to which it can connect.
+    /// The floor that applies to failing checks and open circuits. If the fleet's results would leave fewer backends, this
+    /// node checks the pool itself and follows only its own results. If those leave too few as well, it uses every backend
+    /// to which it can connect.
     ///
     /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::Pool) then has a floor of half. In any other pool with a name,
-    /// this node follows its own results once other nodes' would leave no backend.
+    /// this node follows its own results once the other nodes' results would leave no backend.
     pub health: MinReady,
-    /// The floor against drains, disabled backends and weights of 0. An order that would leave fewer working backends is
-    /// held until there is room, unless it was given below the floor. A removal is held only if it would leave none.
-    /// Default: off.
+    /// The floor that applies to drains, disabled backends and weights of 0. An order that would leave fewer working
+    /// backends is held back until enough others work, unless it has `below_floor` set. A removal is held only if it would
+    /// leave none. Default: off.
     pub orders: MinReady,
-    /// Both floors of single pools, by name. [`MinReady::NONE`] here switches every floor of that pool off.
+    /// The floors of single pools, by name. Each replaces both `health` and `orders` for its pool. [`MinReady::NONE`] here
+    /// switches every floor of that pool off.
     pub pools: BTreeMap<String, MinReady>,
 }
 

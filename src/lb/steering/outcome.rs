@@ -16,7 +16,7 @@ use super::{
 use crate::lb::{Backend, HealthStatus};
 use crate::util::small_map::SmallMap;
 
-/// The cause for which a node does not follow the fleet on a backend.
+/// The reason why a node does not follow the fleet on a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -55,7 +55,7 @@ pub struct Hold {
     pub why: String,
 }
 
-/// The rest of a pool without one of its backends: see [`Fleet::margins`](crate::lb::Fleet::margins).
+/// The backends that a pool would have left if one were taken out: see [`Fleet::margins`](crate::lb::Fleet::margins).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PoolMargin {

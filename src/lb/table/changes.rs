@@ -31,7 +31,7 @@ pub(in crate::lb) fn table_subscribers<V: Clone + Send + Sync + 'static>(
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{Change, Health, HealthTable};
+/// use phalanx::lb::{Change, health::{Health, HealthTable}};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let table = HealthTable::attach(cluster)?;
 /// table.on_change(|change| match change {

@@ -31,7 +31,8 @@ pub struct LimitStats {
     /// Strict requests that were denied for lack of an answer: their keeper was late or lost, or a failure had
     /// halved their limit. Their keys may have been within it.
     pub unanswered: u64,
-    /// Keys that this node counts and does not deny, as their keeper, their deputy or for its own requests.
+    /// Keys that are not being denied, and for which this node has a bucket: as their keeper, as their deputy, or for its
+    /// own requests.
     pub cold_keys: u64,
     /// Keys that are being denied, borrow from peers, or have open leases.
     pub hot_keys: u64,

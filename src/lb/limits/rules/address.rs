@@ -14,7 +14,7 @@ const HOST_BITS: u32 = 64;
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::client_key;
+/// use phalanx::lb::limits::client_key;
 /// assert_eq!(client_key("2001:db8:0:1::7".parse()?), "2001:db8:0:1::/64");
 /// assert_eq!(client_key("::ffff:192.0.2.7".parse()?), "192.0.2.7");
 /// # Ok::<(), std::net::AddrParseError>(())

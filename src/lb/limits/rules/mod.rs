@@ -231,13 +231,13 @@ fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
 
 /// The fleet's rate limit rules, by name. A rule outlives the node through which it was written.
 ///
-/// The table only stores rules, so a node that attaches it owns no share of any limit. A cheap handle; the table is
+/// The table only stores rules, so a node that attaches it owns no share of any limit. Clones are cheap. The table is
 /// detached when the last clone is dropped. With [`enabled = false`](crate::Config::enabled) the rules belong to this process
 /// alone.
 ///
 /// # Examples
 /// ```
-/// use phalanx::lb::{LimitRule, LimitRules, Limits, Rate};
+/// use phalanx::lb::limits::{LimitRule, LimitRules, Limits, Rate};
 ///
 /// fn limit_clients(rules: &LimitRules) -> Result<(), phalanx::Error> {
 ///     rules.set("clients", LimitRule::new("ip/*", Rate::per_second(100)))
@@ -263,7 +263,7 @@ impl LimitRules {
     /// Attaches the table.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let list = SharedList::<LimitRule>::new(cluster.node_id());
         let index = Arc::clone(&list.index);

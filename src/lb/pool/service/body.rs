@@ -14,8 +14,8 @@ use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 
 pin_project! {
-    /// A body that passes a [`PoolClient`](crate::lb::PoolClient). A response counts as an
-    /// open request until its body ends or is dropped. The default is empty. Needs the feature `tower`.
+    /// The body of a response from a [`PoolClient`](crate::lb::PoolClient). The response counts as an open request until
+    /// its body ends or is dropped. The default is empty. Needs the feature `tower`.
     pub struct PoolBody<B> {
         #[pin]
         inner: Option<B>,
@@ -59,7 +59,8 @@ impl<B> Loan<B> {
 }
 
 impl<B> PoolBody<B> {
-    /// The pick that a response holds until its body has ended. With [`Picked::draining`], a program can end a long one.
+    /// The pick that a response holds until its body has ended. With [`Picked::draining`], a program can end a long
+    /// response when its backend is drained.
     pub fn picked(&self) -> Option<&Picked> {
         self.answering.as_ref().map(|answering| &answering.picked)
     }

@@ -38,9 +38,9 @@ impl Pool {
     /// Returns a tower service that sends each request to a backend of this pool. Needs the feature `tower`.
     ///
     /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for HTTP/1, or an
-    /// [`Http2Client`](crate::lb::Http2Client) for HTTP/2 and gRPC. It chooses the name that TLS verifies. Each request
-    /// reaches the client with the backend's address in its URI, and its own host in the `Host` header. `make` is also called
-    /// for a request that needs a new connection, so it should not clone one client.
+    /// [`Http2Client`](crate::lb::Http2Client) for HTTP/2 and gRPC. That client chooses the name that TLS verifies. Each
+    /// request reaches the client with the backend's address in its URI, and its own host in the `Host` header. `make` is
+    /// also called for a request that needs a new connection, so it should not clone one client.
     ///
     /// # Examples
     /// See [`PoolClient`].
@@ -63,9 +63,10 @@ impl Pool {
 ///   the response's extensions have an `Arc<Picked>` instead: keep a clone for as long as the connection lasts. A backend's
 ///   client is dropped with its last request after a drain or a removal.
 /// - **It reports how each request ends,** so that errors [set a backend aside](Pool).
-/// - **A request is repeated where that is safe,** in up to three attempts: if the backend provably has not processed it, or
-///   once if its method is idempotent and no answer has begun. At most 64 KiB of its body may have been read. So a POST is
-///   never processed twice. After a backend has closed a connection of HTTP/1 under a request, its next 200 POSTs get new ones.
+/// - **A request is repeated where that is safe,** in up to three attempts. Any request is repeated if the backend provably
+///   has not processed it. An idempotent one is also repeated once if no response has begun. So a POST is never processed
+///   twice. No request is repeated once more than 64 KiB of its body were read. If a backend closes an HTTP/1 connection
+///   during a request, its next 200 POSTs get new connections.
 ///
 /// A response's extensions have its [`Upstream`]. The error is a [`NoBackend`](crate::lb::NoBackend) or an [`UpstreamError`].
 ///
@@ -76,7 +77,7 @@ impl Pool {
 /// use hyper_util::rt::{TokioExecutor, TokioTimer};
 /// use tower::{BoxError, ServiceExt};
 ///
-/// # async fn example(pool: phalanx::lb::Pool) -> Result<(), BoxError> {
+/// # async fn example(pool: phalanx::lb::pool::Pool) -> Result<(), BoxError> {
 /// let client = pool.client(|_backend| {
 ///     let mut connector = HttpConnector::new();
 ///     connector.set_connect_timeout(Some(Duration::from_secs(1)));
@@ -124,7 +125,8 @@ impl<S> PoolClient<S> {
     }
 
     /// Gives up an attempt if the head of its response has not arrived `limit` after the last part of the request was sent.
-    /// Unlike a limit around the service, this lets a long upload end, and another backend answer. By default there is none.
+    /// Unlike a time limit around the whole service, this lets a long upload finish, and leaves time to try another
+    /// backend. By default there is no limit.
     pub fn answer_within(self, limit: Duration) -> Self {
         self.with(Rules { limit: Some(limit), ..self.0.rules.clone() })
     }

@@ -21,10 +21,12 @@ type Connecting = OnceCell<Result<Http2Connection, NotConnected>>;
 #[derive(Clone)]
 pub(super) struct StreamPlace(Arc<Connecting>);
 
-/// A client of HTTP/2 for the closure of [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
+/// An HTTP/2 client for one backend, to be returned by the closure of [`Pool::client`](crate::lb::Pool::client). Needs the
+/// feature `tower`.
 ///
-/// It sends each request's host as `:authority`, over one connection. It opens another when that ends or has no free stream.
-/// hyper-util's `Client` does neither: it sends the backend's address, and lets a request wait behind the open streams.
+/// It sends each request's host as `:authority`, over one connection. It opens another when that connection ends or has no
+/// free stream. hyper-util's `Client` does neither: it sends the backend's address, and lets a request wait behind the open
+/// streams.
 ///
 /// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may have 64 KiB.
 ///
@@ -33,9 +35,9 @@ pub(super) struct StreamPlace(Arc<Connecting>);
 /// # Examples
 /// ```
 /// use hyper_util::client::legacy::connect::HttpConnector;
-/// use phalanx::lb::Http2Client;
+/// use phalanx::lb::pool::Http2Client;
 ///
-/// # fn example(pool: phalanx::lb::Pool) {
+/// # fn example(pool: phalanx::lb::pool::Pool) {
 /// let client = pool.client(|_| Http2Client::new(HttpConnector::new()));
 /// # }
 /// ```
@@ -62,7 +64,7 @@ impl<C> Http2Client<C> {
     /// use std::time::Duration;
     /// use hyper_util::client::legacy::connect::HttpConnector;
     ///
-    /// let client = phalanx::lb::Http2Client::with_builder(HttpConnector::new(), |builder| {
+    /// let client = phalanx::lb::pool::Http2Client::with_builder(HttpConnector::new(), |builder| {
     ///     builder.keep_alive_interval(Duration::from_secs(30)); // gRPC's own servers allow a ping only every five minutes
     /// });
     /// ```

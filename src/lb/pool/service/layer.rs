@@ -42,7 +42,7 @@ impl Pool {
 /// use hyper_util::rt::TokioExecutor;
 /// use tower::{BoxError, ServiceBuilder, ServiceExt};
 ///
-/// # async fn example(pool: phalanx::lb::Pool) -> Result<(), BoxError> {
+/// # async fn example(pool: phalanx::lb::pool::Pool) -> Result<(), BoxError> {
 /// let mut connector = HttpConnector::new();
 /// connector.set_connect_timeout(Some(std::time::Duration::from_secs(1)));
 /// let client = ServiceBuilder::new().layer(pool.layer()).service(Client::builder(TokioExecutor::new()).build(connector));
