@@ -477,6 +477,7 @@ impl Cluster {
     /// # }
     /// ```
     #[must_use]
+    #[doc(hidden)]
     pub fn owner(&self, key: impl AsRef<str>) -> Option<NodeId> {
         placement::owner(self.alive_nodes(), key.as_ref())
     }
