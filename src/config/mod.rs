@@ -352,6 +352,27 @@ impl fmt::Debug for Config {
 }
 
 impl Config {
+    /// Returns the settings of an enabled node with this identity. All other settings have their defaults.
+    ///
+    /// The node keeps the identity until [`Cluster::reload_identity`](crate::Cluster::reload_identity) replaces it. If the
+    /// node should load renewed certificates by itself, name their files with [`set_tls`](Self::set_tls) instead.
+    ///
+    /// # Examples
+    /// ```
+    /// use phalanx::{Cluster, Config, NodeId, certs::Authority};
+    ///
+    /// let authority = Authority::generate("edge")?;
+    /// let mut config = Config::with_identity(authority.issue(&NodeId::new("lb-2")?)?);
+    /// config.seeds = vec!["lb-1.example:7946".into()];
+    /// let cluster = Cluster::new(config)?;
+    /// assert_eq!(cluster.node_id().as_str(), "lb-2");
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn with_identity(identity: Identity) -> Self {
+        Self { enabled: true, identity: Some(identity), ..Self::default() }
+    }
+
     pub(crate) fn bound(&self) -> SocketAddr {
         SocketAddr::new(self.bind_address, self.bind_port)
     }

@@ -21,6 +21,17 @@ use crate::support::{
 
 const SOON: Duration = Duration::from_secs(30);
 
+#[tokio::test]
+async fn a_config_with_an_identity_starts_the_node_that_its_certificate_names() {
+    let mut config = Config::with_identity(authority().issue(&id("a")).unwrap());
+    config.bind_address = Ipv4Addr::LOCALHOST.into();
+    config.bind_port = 0;
+    let cluster = Cluster::new(config).unwrap();
+    cluster.start().await.unwrap();
+    assert!(cluster.is_running());
+    assert_eq!(cluster.node_id(), id("a"));
+}
+
 #[test]
 fn the_four_statuses_follow_one_another() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();

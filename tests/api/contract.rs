@@ -98,6 +98,7 @@ fn constructors(id: &NodeId, identity: &Identity, authority: &Authority) {
     let _: SyncableState = SyncableState::new("type", "key", value, 1, id.clone());
     let _: Fallible<Config> = Config::from_toml("");
     let _: Fallible<Config> = Config::load("path");
+    let _: fn(Identity) -> Config = Config::with_identity;
     let _: fn(&mut Config, TlsOptions) = Config::set_tls;
     let _: Fallible<Identity> = Identity::from_pem_files("ca", "cert", "key");
     let _: Fallible<Identity> = Identity::from_pem(&[], &[], &[]);
