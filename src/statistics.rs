@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::{Config, NetStats, NodeId, NodeInfo, NodeStatus, ProtoCounters, Status};
 
-/// A node's statistics: see [`Cluster::stats`](crate::Cluster::stats). Serialises with serde.
+/// A node's statistics, which [`Cluster::stats`](crate::Cluster::stats) returns. They can be serialised with serde.
 ///
 /// Protocol and transport counters restart with each start, and are zero while the node is stopped.
 ///
@@ -54,7 +54,8 @@ pub struct MembershipStats {
     /// Nodes that left and are not forgotten yet.
     pub left_count: usize,
     /// The address at which a peer sees this node, if its IP is not the advertised one. Behind NAT, set
-    /// [`Config::advertise_address`]. Harmless if the advertised address also works, as with a forwarded port.
+    /// [`Config::advertise_address`]. The difference is harmless if the advertised address also works, as with a
+    /// forwarded port.
     pub seen_at: Option<SocketAddr>,
     /// The counts for each zone. Nodes without a zone are under the empty name.
     pub zones: BTreeMap<String, ZoneStats>,
@@ -66,13 +67,13 @@ pub struct MembershipStats {
 pub struct ZoneStats {
     /// Nodes believed alive.
     pub alive_count: usize,
-    /// Nodes suspected of having died; all of them, where the zone cannot be reached.
+    /// Nodes suspected of having died. In an unreachable zone, all nodes are suspected.
     pub suspected_count: usize,
     /// Nodes believed dead and not forgotten yet.
     pub dead_count: usize,
     /// Nodes that left and are not forgotten yet.
     pub left_count: usize,
-    /// Whether none of its nodes answers: see [`EventKind::ZoneUnreachable`](crate::EventKind::ZoneUnreachable).
+    /// Whether none of its nodes answers. See [`EventKind::ZoneUnreachable`](crate::EventKind::ZoneUnreachable).
     pub unreachable: bool,
 }
 
@@ -100,7 +101,7 @@ impl ZoneStats {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct IdentityStats {
-    /// When the certificate or one of its CAs expires; `None` without a certificate.
+    /// When the certificate or one of its CAs expires, or `None` without a certificate.
     pub not_after: Option<SystemTime>,
     /// When the node starts to warn of the expiry. Automatic renewal should have happened by then.
     pub renew_by: Option<SystemTime>,
@@ -114,7 +115,7 @@ pub struct IdentityStats {
     pub failed_renewals: u64,
     /// The time of the last successful reload.
     pub last_renewal: Option<SystemTime>,
-    /// When the issuer that this node serves ends; `None` if it serves none.
+    /// When the issuer that this node serves expires, or `None` if it serves none.
     pub issuer_not_after: Option<SystemTime>,
     /// The revocation lists in use.
     pub revocation_lists: Vec<ListStats>,

@@ -1,5 +1,7 @@
-//! Clusters for application tests (feature `testing`): whole nodes with certificates and QUIC, on an in-memory network
-//! and paused time, so that a simulated minute takes milliseconds.
+//! Clusters for the tests of your program.
+//!
+//! They consist of whole nodes, with certificates and QUIC. The network is in memory and time is paused, so a simulated
+//! minute takes milliseconds. This module needs the feature `testing`.
 //!
 //! # Examples
 //! ```
@@ -64,8 +66,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 ///
 /// Needs the feature `testing`.
 ///
-/// Needs a current-thread runtime, the default of `#[tokio::test]`, and paused time to be fast. Network faults come
-/// from a fixed seed, so tests repeat, apart from the randomness of QUIC and TLS.
+/// It needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast only with paused time.
+/// Network faults come from a fixed seed, so tests repeat, apart from the randomness of QUIC and TLS.
 ///
 /// Until it is dropped, every node that starts on its thread is on its network, and has no real socket.
 ///
@@ -86,21 +88,22 @@ impl TestCluster {
     /// about three virtual seconds.
     ///
     /// # Errors
-    /// The errors of [`Cluster::start`].
+    /// Fails like [`Cluster::start`].
     ///
     /// # Panics
-    /// On a runtime with several threads.
+    /// Panics on a runtime with several threads.
     pub async fn start(nodes: usize) -> Result<Self, Error> {
         Self::start_with(nodes, |_, config| config).await
     }
 
-    /// Like [`start`](Self::start), but `configure` can change each node's configuration, given its index.
+    /// Starts nodes as [`start`](Self::start) does, but `configure` can change each node's configuration, given its
+    /// index.
     ///
     /// # Errors
-    /// The errors of [`Cluster::new`] and [`Cluster::start`].
+    /// Fails like [`Cluster::new`] and [`Cluster::start`].
     ///
     /// # Panics
-    /// On a runtime with several threads.
+    /// Panics on a runtime with several threads.
     pub async fn start_with(
         nodes: usize,
         configure: impl Fn(usize, Config) -> Config,
@@ -194,7 +197,7 @@ impl TestCluster {
     /// Starts a crashed or stopped node, in the partition currently assigned to it.
     ///
     /// # Errors
-    /// The errors of [`Cluster::start`].
+    /// Fails like [`Cluster::start`].
     pub async fn restart(&mut self, number: usize) -> Result<(), Error> {
         memory::enter(&self.network);
         let part = lock(&self.parts).get(&number).copied().unwrap_or(0);
@@ -214,7 +217,7 @@ impl TestCluster {
     /// Waits for a condition and returns the virtual time that took.
     ///
     /// # Panics
-    /// After ten minutes of virtual time, with `what` in the message.
+    /// Panics after ten minutes of virtual time, with `what` in the message.
     pub async fn until(&self, what: &str, mut is_so: impl FnMut(&[Cluster]) -> bool) -> Duration {
         let begun: Instant = crate::util::clock::monotonic();
         while !is_so(&self.nodes) {

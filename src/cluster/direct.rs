@@ -21,19 +21,26 @@ const SEND_MAX: Duration = Duration::from_secs(10);
 /// most once**: it is never resent if it may have arrived, and the error says whether it may have. Messages can be
 /// reordered; to keep an order, await each send.
 ///
-/// Messages share the nodes' connection, which is dialled if needed. Those above 16 KiB yield to membership and state. A
-/// transfer may take up to 20 s. Only members can send, and the certificate authenticates the sender.
+/// Messages share the nodes' connection, which is dialled if needed. Membership and state are sent ahead of messages
+/// that are larger than 16 KiB. A transfer may take up to 20 s. Only members can send, and the certificate
+/// authenticates the sender.
 ///
-/// A channel queues up to 256 messages and 4 MiB per peer, and 1,024 and 16 MiB in total; beyond that senders get
-/// `Busy`. At most 64 requests of a channel are in flight to one node, which may be this one, and 512 messages of all
-/// channels; others wait within their time limit. Towards a peer of 0.1.2 or earlier, all channels share 64.
+/// A channel queues up to 256 messages and 4 MiB from each peer, and up to 1,024 messages and 16 MiB in total. When the
+/// queue is full, senders get [`DirectFault::Busy`](crate::DirectFault::Busy).
+///
+/// At most 64 requests of one channel, and 512 messages of all channels, are in flight to one node. Further calls wait
+/// within their time limit. This also holds for a node's messages to itself. If the peer runs version 0.1.2 or earlier,
+/// the limit is 64 for all channels together.
 impl Cluster {
     /// Sends a message to an alive or suspected node. Returns once that node has queued it for the channel's handler,
     /// which runs unless it is removed or the process ends first. Use [`request`](Self::request) to get its result.
     ///
     /// # Errors
-    /// [`Error::Direct`] if the message was not accepted within 10 s, with the reason and whether it may have arrived;
-    /// [`Error::TooLarge`]; [`Error::InvalidChannel`]; [`Error::NotRunning`].
+    /// - [`Error::Direct`] if the message was not accepted within 10 s. It gives the reason, and says whether the
+    ///   message may have arrived.
+    /// - [`Error::TooLarge`] if the message has more than 1 MiB.
+    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control characters.
+    /// - [`Error::NotRunning`] if the node is not running.
     ///
     /// # Examples
     /// ```
@@ -68,8 +75,8 @@ impl Cluster {
     /// Dropping the future cancels the request, unless the handler has already been called.
     ///
     /// # Errors
-    /// The errors of [`send`](Self::send). A retry is safe unless
-    /// [`DirectFault::may_have_arrived`](crate::DirectFault::may_have_arrived).
+    /// Fails like [`send`](Self::send), with `limit` as the time limit, and also if the handler fails. A retry is safe
+    /// unless [`DirectFault::may_have_arrived`](crate::DirectFault::may_have_arrived) returns true.
     ///
     /// # Examples
     /// ```
@@ -108,10 +115,10 @@ impl Cluster {
         self.deliver(to, channel, true, message.into(), limit).await
     }
 
-    /// Like [`send`](Self::send), with a serialised value for an [`on_value`](Self::on_value) handler.
+    /// Serialises a value, and sends it to an [`on_value`](Self::on_value) handler as [`send`](Self::send) does.
     ///
     /// # Errors
-    /// The errors of [`send`](Self::send) and of [`Value::encode`], whose limit is 256 KiB.
+    /// Fails like [`send`](Self::send) and [`Value::encode`], whose limit is 256 KiB.
     pub async fn send_value(
         &self,
         to: &NodeId,
@@ -122,11 +129,11 @@ impl Cluster {
         self.send(to, channel, value).await
     }
 
-    /// Like [`request`](Self::request), with serialised values.
+    /// Serialises a value, sends it as a [`request`](Self::request), and decodes the answer.
     ///
     /// # Errors
-    /// The errors of [`request`](Self::request) and [`Value::encode`]; [`Error::Decode`] or [`Error::MalformedValue`]
-    /// if the answer is not an `A`.
+    /// Fails like [`request`](Self::request) and [`Value::encode`]. Returns [`Error::Decode`] or
+    /// [`Error::MalformedValue`] if the answer is not an `A`.
     ///
     /// # Examples
     /// See [`on_value`](Self::on_value).
@@ -148,8 +155,9 @@ impl Cluster {
     /// this channel. The handler lasts across restarts, until [`Subscription::unsubscribe`].
     ///
     /// # Errors
-    /// [`Error::HandlerExists`] if the channel has a reader; [`Error::InvalidChannel`]; [`Error::System`] if no thread
-    /// can be spawned.
+    /// - [`Error::HandlerExists`] if the channel has a reader.
+    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control characters.
+    /// - [`Error::System`] if no thread can be spawned.
     ///
     /// # Examples
     /// See [`request`](Self::request).
@@ -172,11 +180,11 @@ impl Cluster {
         self.driver().handle_channel(channel, Box::new(work))
     }
 
-    /// Like [`on_message`](Self::on_message), with serialised values. A message that cannot be decoded never reaches
-    /// the handler, and fails the sender's request.
+    /// Registers a handler as [`on_message`](Self::on_message) does, but decodes each message and serialises each
+    /// answer. A message that cannot be decoded never reaches the handler, and fails the sender's request.
     ///
     /// # Errors
-    /// The errors of [`on_message`](Self::on_message).
+    /// Fails like [`on_message`](Self::on_message).
     ///
     /// # Examples
     /// ```
@@ -227,7 +235,8 @@ impl Cluster {
     /// The stream lasts across restarts, and ends when the last handle is dropped.
     ///
     /// # Errors
-    /// [`Error::HandlerExists`] if the channel has a reader; [`Error::InvalidChannel`].
+    /// - [`Error::HandlerExists`] if the channel has a reader.
+    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control characters.
     ///
     /// # Examples
     /// See [`send`](Self::send).

@@ -13,12 +13,14 @@ impl Cluster {
     /// The first call decodes the stored entries before it returns, so open a large map before the start. The map stays
     /// open for as long as the cluster exists, so further calls are cheap. It does not keep the node alive.
     ///
-    /// Values are decoded on one thread for all maps or, while that is quick, on the runtime. So `T` must not block in its
-    /// `Deserialize` or `Drop`.
+    /// The values of all maps are decoded on one background thread, or on the runtime as long as decoding is quick. So
+    /// `T` must not block in its `Deserialize` or `Drop`.
     ///
     /// # Errors
-    /// [`Error::InvalidStateType`] unless the name has 1 to 64 bytes without control characters; [`Error::ReservedName`];
-    /// [`Error::WrongKind`] if this node knows the name as per-node; [`Error::NoThread`].
+    /// - [`Error::InvalidStateType`] unless the name has 1 to 64 bytes without control characters.
+    /// - [`Error::ReservedName`] if phalanx uses the name itself, or it starts with `lb-`.
+    /// - [`Error::WrongKind`] if this node knows the name as per-node.
+    /// - [`Error::NoThread`] if a thread cannot be spawned.
     ///
     /// # Examples
     /// See [`Map`].
@@ -31,10 +33,12 @@ impl Cluster {
         Map::open(&self.0.maps, self.driver(), of)
     }
 
-    /// Like [`map`](Self::map), for the records of [`StateType::per_node`]: each node writes its own entries.
+    /// Opens a map in which each node writes its own entries. They are the records of [`StateType::per_node`] with this
+    /// name. The notes on [`map`](Self::map) apply here too.
     ///
     /// # Errors
-    /// The errors of [`map`](Self::map), with [`Error::WrongKind`] if this node knows the name as shared.
+    /// Fails like [`map`](Self::map), except that it returns [`Error::WrongKind`] if this node knows the name as
+    /// shared.
     ///
     /// # Examples
     /// See [`NodeMap`].

@@ -62,10 +62,11 @@ impl fmt::Debug for Cluster {
 
 /// Lifecycle.
 impl Cluster {
-    /// Creates a stopped node. Reads the certificate files if `tls` names them, or else the token, and does no other I/O.
+    /// Creates a stopped node. It reads the certificate files or the token that the configuration names, and does no
+    /// other I/O.
     ///
     /// # Errors
-    /// [`Error::Config`] with every fault of the configuration and of the certificate files.
+    /// Returns [`Error::Config`] with every fault of the configuration and of the certificate files.
     ///
     /// # Examples
     /// ```
@@ -90,20 +91,25 @@ impl Cluster {
     /// A node with a [token](Config::token_file) and no certificate enrols first, and an enrolled node renews a certificate
     /// that has expired. That takes ten seconds longer if no issuer answers.
     ///
-    /// No thread for a callback, provider, handler or table exists before the first call, so a program that forks must
-    /// do so earlier. Callbacks and tables get their threads even if `enabled` is false.
+    /// The threads of callbacks, providers, handlers and tables start with the first call, so a program that forks must
+    /// do so before it. Callbacks and tables get their threads even if `enabled` is false.
     ///
     /// Returns `None` if `enabled` is false or the node is already starting or running. A stopped node can be started
     /// again: it keeps its subscriptions, providers and tags, and fetches the state from its peers. Dropping the future
     /// cancels the start, and frees the port at once.
     ///
-    /// The runtime must keep running. One with a single thread runs only within `block_on`, and peers declare the node dead
-    /// once that has returned.
+    /// The runtime must keep running. A runtime with a single thread runs only within `block_on`, and peers declare the
+    /// node dead once that has returned.
     ///
     /// # Errors
-    /// [`Error::NoRuntime`] outside a tokio runtime with I/O and timers; [`Error::Bind`]; [`Error::Identity`] if the
-    /// certificate is not currently valid; [`Error::DuplicateNodeId`] if a seed knows a live process with this id;
-    /// [`Error::NoThread`]; [`Error::StoppedWhileStarting`]. After any error the node is stopped.
+    /// After any error, the node is stopped.
+    ///
+    /// - [`Error::NoRuntime`] outside a tokio runtime with I/O and timers.
+    /// - [`Error::Bind`] if the socket cannot be opened.
+    /// - [`Error::Identity`] if the certificate is not currently valid.
+    /// - [`Error::DuplicateNodeId`] if a seed knows a live process with this id.
+    /// - [`Error::NoThread`] if a thread cannot be spawned.
+    /// - [`Error::StoppedWhileStarting`] if [`stop`](Self::stop) was called meanwhile.
     ///
     /// tokio reveals that a runtime lacks I/O or timers only by a panic. `start` catches it, but the program's panic
     /// hook sees it first. With a hook that exits, or with `panic = "abort"`, such a runtime ends the process.
@@ -111,9 +117,11 @@ impl Cluster {
         self.driver().start().await
     }
 
-    /// Like [`start`](Self::start), with graceful upgrades: takes the node over from the process that runs it, if any,
-    /// and hands it to the next process that calls this with the same `socket`. The new process uses the same
-    /// certificate and, if `bind-port` is the same or 0, the same port. Peers see a restart, never a leave or a death.
+    /// Starts the node in a program that upgrades gracefully. Call it in place of [`start`](Self::start).
+    ///
+    /// If another process runs the node, this process takes the node over. It later hands the node to the next process
+    /// that calls this method with the same `socket`. The new process uses the same certificate and, if `bind-port` is
+    /// the same or 0, the same port. Peers see a restart, never a leave or a death.
     ///
     /// `socket` is the path of a Unix socket that only the processes' user can open. The old process passes on all
     /// state and the buckets of rate limits, so no write is lost. It then refuses writes as if stopped, while reads and
@@ -121,14 +129,14 @@ impl Cluster {
     /// [`handed_over`](Self::handed_over), and should call [`stop`](Self::stop) before it exits. If the new process fails
     /// to start, the old one resumes.
     ///
-    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old one goes on obeying drains, and they wait for its
-    /// open requests. For that it listens at `socket` with the suffix `.old-` and six digits.
-    /// It learns of no other change, so it keeps its last list and verdicts. If it does not count its requests, drains wait
-    /// until it calls `stop`. A process of 0.1.1 or earlier takes no part in this.
+    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old process goes on obeying drains, and drains wait
+    /// for its open requests. For that it listens at the path of `socket`, followed by `.old-` and six digits. It
+    /// learns of no other change, so it keeps its last list of backends and their last health. If it does not count its
+    /// requests, drains wait until it calls `stop`. A process of version 0.1.1 or earlier does none of this.
     ///
     /// # Errors
-    /// The errors of [`start`](Self::start); [`Error::System`] if the socket cannot be opened or the old process
-    /// refuses.
+    /// - The errors of [`start`](Self::start).
+    /// - [`Error::System`] if the socket cannot be opened or the old process refuses.
     ///
     /// # Examples
     /// ```no_run
@@ -143,8 +151,10 @@ impl Cluster {
         self.driver().upgrade(socket.into()).await
     }
 
-    /// Waits until another process has [taken the node over](Self::take_over). Returns at once if that has happened since
-    /// the last start, and never if the node stops without it. Can be awaited on any executor.
+    /// Waits until another process has [taken the node over](Self::take_over).
+    ///
+    /// It returns at once if that has happened since the last start. It never returns if the node stops without a
+    /// hand-over. The future can be awaited on any executor.
     ///
     /// # Examples
     /// ```
@@ -160,37 +170,40 @@ impl Cluster {
         self.driver().handed_over().await;
     }
 
-    /// Announces the leave, flushes pending broadcasts and closes every connection. Takes at most about 4 s. A node with
-    /// [`Limits`](crate::lb::Limits) first sends its peers the buckets that they lack, which takes a round trip, and up to 10 s.
+    /// Announces that the node leaves, sends the pending writes, and closes every connection.
     ///
-    /// Idempotent: every call returns once the node has stopped. The stop continues if the future is dropped, and can
-    /// be awaited on any executor.
+    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::Limits) first sends its peers the buckets that
+    /// they lack, which usually adds one round trip, and at most 10 s.
+    ///
+    /// It is safe to call this more than once, and every call returns once the node has stopped. The stop continues if
+    /// the future is dropped, and can be awaited on any executor.
     ///
     /// # Errors
-    /// Currently never fails.
+    /// This method currently never fails.
     pub async fn stop(&self) -> Result<(), Error> {
         self.driver().stop().await;
         Ok(())
     }
 
-    /// Whether the node is running: true from the `ClusterStarted` event, before `start` returns, until `stop`
-    /// begins the leave.
+    /// Returns whether the node is running. That begins with the `ClusterStarted` event, before `start` returns, and
+    /// ends when `stop` begins to announce the leave.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.status() == Status::Running
     }
 
-    /// The node's lifecycle status.
+    /// Returns the node's lifecycle status.
     #[must_use]
     pub fn status(&self) -> Status {
         self.driver().status()
     }
 
-    /// Contacts additional seeds once, in the format of [`Config::seeds`]. Returns how many admitted this node;
-    /// failures are logged.
+    /// Contacts further seeds once, and returns how many of them admitted this node. The addresses have the format of
+    /// [`Config::seeds`]. Failures are logged.
     ///
     /// # Errors
-    /// [`Error::Config`] with every invalid address; [`Error::NotRunning`].
+    /// - [`Error::Config`] with every invalid address.
+    /// - [`Error::NotRunning`] if the node is not running.
     pub async fn join(&self, addresses: &[String]) -> Result<usize, Error> {
         let mut faults = Vec::new();
         let mut seeds = Vec::new();
@@ -213,8 +226,9 @@ impl Cluster {
         self.driver().add_seed_source(source);
     }
 
-    /// Waits until this node has the state that two peers (one, in a cluster of two) had when it joined. If
-    /// [`Limits`](crate::lb::Limits) were attached before the start, it also waits for the buckets that it is to keep.
+    /// Waits until this node has the state that two of its peers had when it joined. In a cluster of two nodes, one
+    /// peer is enough. If [`Limits`](crate::lb::Limits) were attached before the start, it also waits for the buckets
+    /// that it is to keep.
     ///
     /// The first node of a cluster is synced after about three seconds if it has no seeds but itself, remembers no
     /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first. After a
@@ -223,7 +237,8 @@ impl Cluster {
     /// [`is_synced`](Self::is_synced) checks without waiting, as does a `limit` of zero.
     ///
     /// # Errors
-    /// [`Error::Timeout`] after `limit`; [`Error::NotRunning`] if the node is not running or stops meanwhile.
+    /// - [`Error::Timeout`] after `limit`.
+    /// - [`Error::NotRunning`] if the node is not running or stops meanwhile.
     ///
     /// # Examples
     /// ```
@@ -248,7 +263,8 @@ impl Cluster {
         self.driver().wait_synced(limit).await
     }
 
-    /// Whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load balancer's readiness check.
+    /// Returns whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load balancer's
+    /// readiness check.
     ///
     /// A node that is not running is not synced, and neither is one with `enabled = false`.
     #[must_use]
@@ -256,17 +272,20 @@ impl Cluster {
         self.driver().has_applied_sync()
     }
 
-    /// Makes this running node an issuer until it stops: it enrols hosts that show a [`Token`](crate::Token), and renews
-    /// their certificates. `socket` is the UDP port of the issuer's address. Add [`Issuer::tag`](crate::Issuer::tag) to the
-    /// node's tags, and run two issuers, away from the edge.
+    /// Makes this running node an issuer until it stops: it enrols hosts that show a [`Token`](crate::Token), and
+    /// renews their certificates. `socket` must receive the packets for the issuer's address. Add
+    /// [`Issuer::tag`](crate::Issuer::tag) to the node's tags. Run two issuers, on hosts that take no public traffic.
     ///
     /// Needs the feature `authority`.
     ///
-    /// The node needs a revocation list, and a [`Config::state_dir`], where it records the keys that each token has yielded.
+    /// The node needs a revocation list, and a [`Config::state_dir`], where it records the keys that it has certified
+    /// for each token.
     ///
     /// # Errors
-    /// [`Error::NotRunning`]; [`Error::Identity`] if the node lacks one of these, or peers would refuse the issuer's
-    /// certificates; [`Error::File`] if the directory cannot be written.
+    /// - [`Error::NotRunning`] if the node is not running.
+    /// - [`Error::Identity`] if the node lacks the list or the directory, or if peers would refuse the issuer's
+    ///   certificates.
+    /// - [`Error::File`] if the directory cannot be written.
     ///
     /// # Examples
     /// ```
@@ -312,8 +331,8 @@ impl Cluster {
         self.driver().serve_issuer(issuer, socket)
     }
 
-    /// Whether the node's certificate was revoked, and it has enrolled again under another id or zone. Its files are
-    /// ready, but only a new handle can use them.
+    /// Returns whether the node's certificate was revoked, and it has enrolled again under another id or zone. Its
+    /// files are ready, but only a new handle can use them.
     ///
     /// Needs the feature `authority`.
     ///
@@ -335,8 +354,8 @@ impl Cluster {
     /// unchanged versions.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the identity names another node, is not currently valid, or has an older revocation list
-    /// than the previous one. The old identity stays in use, and an event reports the failure.
+    /// Returns [`Error::Identity`] if the identity names another node, is not currently valid, or has an older
+    /// revocation list than the previous one. The old identity stays in use, and an event reports the failure.
     ///
     /// # Examples
     /// ```
@@ -353,19 +372,21 @@ impl Cluster {
 
 /// Membership. A node that is not running knows no members.
 impl Cluster {
-    /// This node's id: from the configuration or the certificate, or else a UUID generated with the handle.
+    /// Returns this node's id, which comes from the configuration or the certificate. If neither names one, it is a
+    /// UUID that was generated when the handle was created.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.driver().node_id()
     }
 
-    /// This node as its peers see it. While stopped, it has its configured values and the status `Left`.
+    /// Returns this node as its peers see it. A stopped node has its configured values and the status `Left`.
     #[must_use]
     pub fn local_node(&self) -> NodeInfo {
         self.driver().local_node()
     }
 
-    /// A snapshot of the alive and suspect members, this node included. It copies nothing, and never waits for the protocol.
+    /// Returns a snapshot of the alive and suspect members, this node included. It copies nothing, and never waits for
+    /// the protocol.
     ///
     /// The snapshot changes before the event that reports the change. [`alive_nodes`](Self::alive_nodes),
     /// [`cluster_size`](Self::cluster_size), [`is_alive`](Self::is_alive) and [`is_suspected`](Self::is_suspected) read it too.
@@ -377,19 +398,19 @@ impl Cluster {
         self.driver().members()
     }
 
-    /// Every known node; dead and left ones until they are forgotten.
+    /// Returns every known node. Nodes that are dead or have left are included until they are forgotten.
     #[must_use]
     pub fn all_nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
         self.read(Core::nodes)
     }
 
-    /// The nodes believed alive, this one included. Suspected ones are not among them.
+    /// Returns the nodes believed alive, this one included. Suspected ones are not among them.
     #[must_use]
     pub fn alive_nodes(&self) -> BTreeSet<NodeId> {
         self.members().alive().map(|member| member.node_id.clone()).collect()
     }
 
-    /// The alive nodes in one zone ([`Config::zone`]).
+    /// Returns the alive nodes in one zone ([`Config::zone`]).
     #[must_use]
     pub fn alive_nodes_in(&self, zone: &str) -> BTreeSet<NodeId> {
         let members = self.members();
@@ -397,8 +418,8 @@ impl Cluster {
         there.map(|member| member.node_id.clone()).collect()
     }
 
-    /// Whether this node is connected to its cluster or cut off from most of it. While isolated, a program can keep
-    /// using its state but should be slower to act on it. A stopped node reports `Connected`.
+    /// Returns whether this node is connected to its cluster or cut off from most of it. While isolated, a program can
+    /// keep using its state but should be slower to act on it. A stopped node reports `Connected`.
     ///
     /// # Examples
     /// ```
@@ -413,25 +434,25 @@ impl Cluster {
         self.read(Core::view)
     }
 
-    /// How many nodes are believed alive, this one included.
+    /// Returns how many nodes are believed alive, this one included.
     #[must_use]
     pub fn cluster_size(&self) -> usize {
         self.members().alive().count()
     }
 
-    /// Whether a node is known and believed alive.
+    /// Returns whether a node is known and believed alive.
     #[must_use]
     pub fn is_alive(&self, node: &NodeId) -> bool {
         self.has_status(node, NodeStatus::Alive)
     }
 
-    /// Whether a node is suspected of having died.
+    /// Returns whether a node is suspected of having died.
     #[must_use]
     pub fn is_suspected(&self, node: &NodeId) -> bool {
         self.has_status(node, NodeStatus::Suspect)
     }
 
-    /// Whether a node has been declared dead. A node that left is not dead.
+    /// Returns whether a node has been declared dead. A node that left is not dead.
     #[must_use]
     pub fn is_dead(&self, node: &NodeId) -> bool {
         self.read(|protocol| protocol.node(node).is_some_and(|node| node.status == NodeStatus::Dead))
@@ -458,16 +479,18 @@ impl Cluster {
     /// zone.
     ///
     /// # Errors
-    /// [`Error::NotForgettable`] if it is none of these; [`Error::Forbidden`] if roles are enforced and this node is
-    /// no operator; [`Error::NotRunning`].
+    /// - [`Error::NotForgettable`] if the node is in none of these states.
+    /// - [`Error::Forbidden`] if roles are enforced and this node is not an operator.
+    /// - [`Error::NotRunning`] if the node is not running.
     pub fn forget(&self, node: &NodeId) -> Result<(), Error> {
         self.driver().command(|protocol, now| protocol.order_forget(node, now)).ok_or(Error::NotRunning)?
     }
 
-    /// Replaces this node's tags and announces them, at the next start if the node is stopped.
+    /// Replaces this node's tags and announces them. A stopped node announces them at its next start.
     ///
     /// # Errors
-    /// [`Error::TooLarge`] over 64 tags or 4 KiB in all, or if a tag has no name.
+    /// - [`Error::TooLarge`] if there are more than 64 tags, or more than 4 KiB in all.
+    /// - [`Error::InvalidKey`] if a tag's name is empty.
     pub fn set_tags(&self, tags: BTreeMap<String, String>) -> Result<(), Error> {
         limits::check_tags(&tags)?;
         self.driver().set_tags(tags);
@@ -485,26 +508,29 @@ impl Cluster {
 
 /// Providers, events, statistics and configuration.
 impl Cluster {
-    /// Registers a provider for the type with its name, before or after `start`.
+    /// Registers a provider for the type that it [names](StateProvider::provider_type), before or after `start`.
     ///
-    /// The provider first receives the known records of its type, including this node's own unless it has them, and is
-    /// then asked for its records. It is called on its own thread.
+    /// The provider first receives the known records of its type. They include this node's own records, unless the
+    /// provider has them already. It is then asked for its records. All calls run on the provider's own thread.
     ///
     /// # Errors
-    /// [`Error::ProviderExists`] if the type has a provider; [`Error::InvalidStateType`].
+    /// - [`Error::ProviderExists`] if the type has a provider.
+    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters.
     pub fn register_provider(&self, provider: Arc<dyn StateProvider>) -> Result<(), Error> {
         self.driver().register_provider(provider, check_type)
     }
 
-    /// Removes a type's provider; a call in progress still completes. Returns whether there was one.
+    /// Removes a type's provider, and returns whether there was one. A call that is in progress still completes.
     #[expect(clippy::must_use_candidate, reason = "most callers do not ask whether there was one")]
     pub fn unregister_provider(&self, state_type: &StateType) -> bool {
         self.driver().unregister_provider(state_type)
     }
 
-    /// Calls `callback` with every event, in order, on its own thread, so blocking or panicking affects nothing else.
-    /// Up to 1,024 events are buffered; further ones are dropped and reported by a `Lagged` event. Events about records
-    /// never take the places of others. Events from before the first [`start`](Self::start) are delivered at that start.
+    /// Calls `callback` with every event, in order. It suits code that cannot await the stream of
+    /// [`events`](Self::events).
+    ///
+    /// The callback runs on its own thread, so it may block or panic without harm to the node. Events are buffered and
+    /// dropped as for the stream. Events from before the first [`start`](Self::start) are delivered at that start.
     ///
     /// The callback may call any method, including [`Subscription::unsubscribe`]. It stays subscribed across restarts.
     ///
@@ -519,8 +545,10 @@ impl Cluster {
         self.driver().subscribe(Box::new(callback))
     }
 
-    /// Returns a stream of all future events. Up to 1,024 are buffered; a slower reader gets `Lagged` with the number
-    /// dropped. Events about records never take the places of others. Ends when the last handle is dropped.
+    /// Returns a stream of all future events. The stream ends when the last handle is dropped.
+    ///
+    /// Up to 1,024 events are buffered. If the reader falls further behind, events are dropped, and a `Lagged` event
+    /// gives their number. Events about records never cause other events to be dropped.
     ///
     /// # Examples
     /// ```
@@ -562,7 +590,7 @@ impl Cluster {
         self.driver().report_tables();
     }
 
-    /// The current configuration. Neither its `Debug` output nor its serialised form contains a secret.
+    /// Returns the current configuration. Neither its `Debug` output nor its serialised form contains a secret.
     #[must_use]
     pub fn config(&self) -> Config {
         self.driver().config()
@@ -571,17 +599,18 @@ impl Cluster {
     /// Applies a new configuration, entirely or not at all, now and for later starts. Returns the changes.
     ///
     /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`, `sign`, `sign-types`,
-    /// `roles`, `guard-types`
-    /// and `tls.shared-certificate` can change only while the node is stopped. Every setting is replaced, including
-    /// tags from [`set_tags`](Self::set_tags), so start from [`config`](Self::config) to change only a few.
+    /// `roles`, `guard-types`, `tls.names` and `tls.shared-certificate` can change only while the node is stopped.
+    /// Every setting is replaced, including tags from [`set_tags`](Self::set_tags), so start from
+    /// [`config`](Self::config) to change only a few.
     ///
     /// Certificate files are read again, and a new identity is applied as by
     /// [`reload_identity`](Self::reload_identity). If the configured identity is unchanged, the one in use stays, even
     /// if it was reloaded since.
     ///
     /// # Errors
-    /// [`Error::Config`] with every fault, as from [`new`](Self::new); [`Error::NeedsRestart`] with every change that
-    /// requires a stop; the errors of `reload_identity`.
+    /// - [`Error::Config`] with every fault, as from [`new`](Self::new).
+    /// - [`Error::NeedsRestart`] with every change that requires a stop.
+    /// - The errors of `reload_identity`.
     ///
     /// # Examples
     /// ```

@@ -6,7 +6,7 @@ impl Cluster {
     /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the obstacles to enforcing them.
     ///
     /// # Errors
-    /// [`Error::NotRunning`].
+    /// Returns [`Error::NotRunning`] if the node is not running.
     ///
     /// # Examples
     /// ```
@@ -21,10 +21,11 @@ impl Cluster {
         self.driver().command(crate::driver::Core::survey_roles).ok_or(Error::NotRunning)
     }
 
-    /// Checks whether roles let this node write a type, without writing. A node that is not running passes.
+    /// Checks whether roles let this node write a type, without writing. The check succeeds if the node is not running.
     ///
     /// # Errors
-    /// [`Error::Forbidden`] if roles are enforced, the type is guarded, and this node's certificate lacks the grant.
+    /// Returns [`Error::Forbidden`] if roles are enforced, the type is guarded, and this node's certificate lacks the
+    /// grant.
     ///
     /// # Examples
     /// ```
@@ -36,11 +37,14 @@ impl Cluster {
         self.driver().command(|protocol, now| protocol.check_grant(state_type, now)).unwrap_or(Ok(()))
     }
 
-    /// Writes the [disputed](RolesStatus::disputed) orders that a peer holds again, in this node's name, and returns their
-    /// number. Name only a peer that you trust: whatever it holds becomes an order. One call adopts up to 1 MiB of them.
+    /// Takes a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's name, and returns
+    /// their number. Name only a peer that you trust: whatever it holds becomes an order. One call adopts up to 1 MiB
+    /// of them.
     ///
     /// # Errors
-    /// [`Error::Forbidden`]; [`Error::NotCompared`]; [`Error::NotRunning`].
+    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
+    /// - [`Error::NotCompared`] if this node does not know which orders the peer holds.
+    /// - [`Error::NotRunning`] if the node is not running.
     ///
     /// # Examples
     /// ```

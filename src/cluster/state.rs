@@ -12,20 +12,27 @@ use crate::{
 
 /// Shared state.
 impl Cluster {
-    /// Writes a record with the next version and starts to spread it. Returns it, or `None` if the node is not running.
+    /// Writes a record with the next version and starts to spread it. Returns the record, or `None` if the node is not
+    /// running.
     ///
     /// A [`Value`] is written as it is. If `value`'s `Serialize` panics, the panic reaches the caller and nothing is written.
     ///
-    /// The value is written in serde's compact forms, which every release reads. Serde cannot read an address or a UUID back
-    /// from those if it stands under `tag`, `flatten` or `untagged`. Write such a value with a [`Map`](crate::Map).
+    /// The value is written in serde's compact forms, which every release reads. Serde cannot read an address or a UUID
+    /// back from those forms within a type that has the attribute `tag`, `flatten` or `untagged`. Write such a value
+    /// with a [`Map`](crate::Map).
     ///
     /// # Errors
-    /// [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters;
-    /// [`Error::TypeDisabled`]; [`Error::InvalidKey`] unless the key has 1 to 512 bytes; those of
-    /// [`Value::encode`]; [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type, and
-    /// the table cannot read the value; [`Error::WrongKind`] if this node's provider or map of that name is per-node and
-    /// the type is shared, or the reverse; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
-    /// more than 16 MiB wait to be spread (12 MiB for `conntrack`).
+    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters.
+    /// - [`Error::TypeDisabled`] if a `sync-*` setting has turned the type off.
+    /// - [`Error::InvalidKey`] unless the key has 1 to 512 bytes.
+    /// - The errors of [`Value::encode`].
+    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
+    /// - [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type, and the table cannot
+    ///   read the value.
+    /// - [`Error::WrongKind`] if this node's provider or map of that name is per-node and the type is shared, or the
+    ///   reverse.
+    /// - [`Error::TooManyTypes`] if its type would be the 257th.
+    /// - [`Error::Overloaded`] if more than 16 MiB wait to be spread (12 MiB for `conntrack`).
     ///
     /// # Examples
     /// ```
@@ -92,10 +99,10 @@ impl Cluster {
         written.transpose()
     }
 
-    /// Like [`broadcast`](Self::broadcast), with a time to live or priority over other records.
+    /// Writes a record as [`broadcast`](Self::broadcast) does, with a time to live or with priority over other records.
     ///
     /// # Errors
-    /// The errors of [`broadcast`](Self::broadcast), except that an urgent record never fails with `Overloaded`.
+    /// Fails like [`broadcast`](Self::broadcast), except that an urgent record never fails with `Overloaded`.
     ///
     /// # Examples
     /// ```
@@ -114,15 +121,15 @@ impl Cluster {
         self.broadcast_with(state_type, key, value, base)
     }
 
-    /// Like [`broadcast`](Self::broadcast), then waits up to `limit` for every alive node that shares the type to
-    /// acknowledge the record. Returns which did and which did not; a timeout is not an error.
+    /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `limit` for every alive node that
+    /// shares the type to acknowledge the record. Returns which nodes did and which did not. A timeout is not an error.
     ///
     /// A node that has just started and not found its cluster yet lists itself as missing: it may have peers, and a
     /// record that only it stores would be lost with it.
     ///
     /// # Errors
-    /// The errors of [`broadcast`](Self::broadcast); [`Error::NotRunning`], also if the node stops during the wait, in
-    /// which case the record has been written.
+    /// Fails like [`broadcast`](Self::broadcast). Returns [`Error::NotRunning`] if the node is not running or stops
+    /// during the wait. In the second case, the record has been written.
     ///
     /// # Examples
     /// ```
@@ -163,7 +170,8 @@ impl Cluster {
     /// nothing of the key, it asks nobody, and reports that all lack it.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], also during the wait; the errors of [`remove`](Self::remove).
+    /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
+    /// - The errors of [`remove`](Self::remove), except `Forbidden`.
     ///
     /// # Examples
     /// ```
@@ -199,17 +207,23 @@ impl Cluster {
         self.driver().holders(&state_type, key, limit).await
     }
 
-    /// Writes a batch of records with the versions that they carry; an older version loses to a stored newer one.
-    /// Returns how many were accepted, or 0 if the node is not running.
+    /// Writes a batch of records with the versions that they carry. Returns how many were accepted, or 0 if the node is
+    /// not running.
     ///
-    /// A shared record older than `tombstone-ttl-ms` may have been deleted since. It is written only after the
-    /// [initial sync](Self::wait_synced), and not at all if the cluster lacks its key and has forgotten deletions of its
-    /// type. The age is that of a version from [`next_version`](Self::next_version), otherwise that of the timestamp.
+    /// A record is not accepted if a newer version is stored. A batch of more than 4,096 records is written in slices,
+    /// so other writes may come between them.
+    ///
+    /// A shared record older than `tombstone-ttl-ms` may have been deleted since. It is written only after the [initial
+    /// sync](Self::wait_synced), and not at all if the cluster lacks its key and has forgotten deletions of its type. A
+    /// record's age follows from its version if that came from [`next_version`](Self::next_version), and otherwise from
+    /// its timestamp.
     ///
     /// # Errors
-    /// [`Error::ForeignSource`] if a record's source is another node; [`Error::VersionTooHigh`] if a version is too far
-    /// ahead of the wall clock; the errors of [`broadcast`](Self::broadcast). After an error nothing was written.
-    /// Batches over 4,096 records are written in slices, so other writes may interleave.
+    /// After an error, nothing was written.
+    ///
+    /// - [`Error::ForeignSource`] if a record's source is another node.
+    /// - [`Error::VersionTooHigh`] if a version is too far ahead of the wall clock.
+    /// - The errors of [`broadcast`](Self::broadcast).
     ///
     /// # Examples
     /// ```
@@ -240,15 +254,17 @@ impl Cluster {
         self.driver().broadcast_many(states)
     }
 
-    /// Like [`broadcast_many`](Self::broadcast_many), with backpressure: waits for space instead of returning
-    /// [`Error::Overloaded`], then until every record has been passed to the network. Returns how many were accepted.
-    /// To learn which nodes have a record, use [`holders`](Self::holders).
+    /// Writes a batch as [`broadcast_many`](Self::broadcast_many) does, but waits for space instead of returning
+    /// [`Error::Overloaded`]. It then waits until every record has been passed to the network. Returns how many were
+    /// accepted. To learn which nodes have a record, use [`holders`](Self::holders).
     ///
-    /// Writes slices of 512, so other writes may interleave. Dropping the future skips the slices not yet written.
+    /// It writes slices of 512 records, so other writes may come between them. Dropping the future skips the slices not
+    /// yet written.
     ///
     /// # Errors
-    /// [`Error::Timeout`] after `limit`, with the number written; [`Error::NotRunning`], also during the wait; before
-    /// anything is written, the errors of [`broadcast_many`](Self::broadcast_many) except `Overloaded`.
+    /// - [`Error::Timeout`] after `limit`. It says how many records were written.
+    /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
+    /// - The errors of [`broadcast_many`](Self::broadcast_many), except `Overloaded`. Nothing was written then.
     pub async fn broadcast_many_flushed(
         &self,
         states: Vec<SyncableState>,
@@ -275,9 +291,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes a record on all nodes; for a per-node type, the local node's record. Returns it, or `None` if there was
-    /// none or the node is not running. Before the [initial sync](Self::wait_synced), an older record that has yet to
-    /// arrive is removed when the sync completes.
+    /// Removes a record on all nodes. For a per-node type, it removes only this node's record. Returns the record, or
+    /// `None` if there was none or the node is not running. Before the [initial sync](Self::wait_synced), an older
+    /// record that has yet to arrive is removed when the sync completes.
     ///
     /// After the sync, removing an absent key writes nothing. So another node's earlier write that is still on its way
     /// survives. [`Map::remove`](crate::Map::remove) has no such race.
@@ -286,8 +302,10 @@ impl Cluster {
     /// [`lb::Drains`](crate::lb::Drains).
     ///
     /// # Errors
-    /// The type and key errors of [`broadcast`](Self::broadcast); [`Error::WrongKind`] if only the other kind has the name,
-    /// and the record is there. A plain name always means a shared type.
+    /// - The errors of [`broadcast`](Self::broadcast) for an invalid or disabled type, and for an invalid key.
+    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
+    /// - [`Error::WrongKind`] if the call names a shared type, but the record exists under a per-node type of that
+    ///   name, or the reverse. A plain name means a shared type, unless it is one of the constants of [`StateType`].
     pub fn remove(
         &self,
         state_type: impl Into<StateType>,
@@ -316,7 +334,7 @@ impl Cluster {
         Ok(last)
     }
 
-    /// The current record under `key`; for a per-node type, the local node's record.
+    /// Returns the current record under `key`. For a per-node type, that is this node's record.
     #[must_use]
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (record, missed) = self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
@@ -324,7 +342,7 @@ impl Cluster {
         record
     }
 
-    /// The number of stored records of each type. For per-node types this includes the records of dead nodes.
+    /// Returns the number of stored records of each type. For per-node types this includes the records of dead nodes.
     ///
     /// # Examples
     /// ```
@@ -339,9 +357,10 @@ impl Cluster {
         self.read(Core::state_types)
     }
 
-    /// All live records of a type, from every node, in no particular order.
+    /// Returns all live records of a type, from every node, in no particular order.
     ///
-    /// The result is not a snapshot: see [`for_each`](Self::for_each), which also avoids copying all records at once.
+    /// The result is not a snapshot, because it is read page by page. [`for_each`](Self::for_each) reads the same way,
+    /// without holding all records at once.
     #[must_use]
     pub fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
         let mut states = Vec::new();
@@ -417,14 +436,14 @@ impl Cluster {
     }
 
     /// Turns the sharing of `HEALTH`, `CIRCUIT_BREAKER`, `DRAIN` or `CONNTRACK` on or off, like the `sync-*` settings.
-    /// Returns whether anything changed, in which case an event is published. Lasts across restarts.
+    /// Returns whether anything changed, in which case an event is published. The setting lasts across restarts.
     ///
     /// Turning a type off withdraws this node's observations everywhere and drops the local copies; peers keep its
     /// drain orders and flows. Turning it on fetches the records from the peers and delivers them to the provider
     /// again.
     ///
     /// # Errors
-    /// [`Error::NotSwitchable`] for any other type.
+    /// Returns [`Error::NotSwitchable`] for any other type.
     ///
     /// # Examples
     /// ```
@@ -441,8 +460,8 @@ impl Cluster {
     /// Returns a version greater than any that this handle has written or seen, even while stopped. Versions never lag
     /// the wall clock, so they also exceed those of earlier processes. They stay below 2^53, to fit a JSON number.
     ///
-    /// A peer's version that is over a day ahead of the wall clock is ignored here. A record with a fresh version still
-    /// replaces it, and gets a greater version for that.
+    /// A peer's version that is over a day ahead of the wall clock is ignored here. A new write to that key still
+    /// replaces the peer's record, because its version is raised above the peer's.
     #[must_use]
     pub fn next_version(&self) -> u64 {
         self.driver().next_version()

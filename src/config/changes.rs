@@ -23,7 +23,7 @@ const FIXED: [&str; 11] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Updated {
-    /// The keys whose values changed; empty if the configuration was already in force.
+    /// The keys whose values changed. The list is empty if the configuration was already in force.
     pub changes: Vec<ConfigChange>,
 }
 

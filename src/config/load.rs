@@ -27,13 +27,14 @@ const FILE_LEN_MAX: u64 = 1 << 20;
 const SYNTAX_FAULTS_MAX: usize = 10;
 
 impl Config {
-    /// Reads the `[cluster]` table of a TOML text. Ignores other tables and the environment, and keeps paths relative.
+    /// Reads the `[cluster]` table of a TOML text. It ignores other tables and the environment, and keeps paths
+    /// relative.
     ///
     /// The values are checked later, by [`Cluster::new`](crate::Cluster::new).
     ///
     /// # Errors
-    /// [`Error::Config`] with every unknown key, wrong type and syntax error, each with its line. The error then lists
-    /// invalid values too.
+    /// Returns [`Error::Config`] with every unknown key, wrong type and syntax error, each with its line. The error
+    /// then lists invalid values too.
     ///
     /// # Examples
     /// ```
@@ -49,11 +50,11 @@ impl Config {
 
     /// Reads a file, then applies the `PHALANX_*` environment variables on top.
     ///
-    /// Paths in the file are relative to the file, paths in variables to the working directory.
+    /// Paths in the file are relative to the file. Paths in variables are relative to the working directory.
     ///
     /// # Errors
-    /// [`Error::File`] if the file cannot be read, is over 1 MiB or is not UTF-8; [`Error::Config`] with
-    /// every fault of the file and the environment.
+    /// - [`Error::File`] if the file cannot be read, is over 1 MiB or is not UTF-8.
+    /// - [`Error::Config`] with every fault of the file and the environment.
     ///
     /// # Examples
     /// ```
@@ -71,7 +72,8 @@ impl Config {
     /// Overrides settings with the `PHALANX_*` environment variables.
     ///
     /// # Errors
-    /// [`Error::Config`] with every misspelt variable and invalid value. Unrelated variables only cause a warning.
+    /// Returns [`Error::Config`] with every misspelt variable and invalid value. Unrelated variables only cause a
+    /// warning.
     ///
     /// # Examples
     /// ```

@@ -45,8 +45,10 @@ use crate::{Identity, Roles, util::shown};
 
 /// The settings of a node.
 ///
-/// Every cluster sets [`enabled`](Self::enabled), [`seeds`](Self::seeds), and either [`tls`](Self::tls) or
-/// [`identity`](Self::identity). The other defaults suit a fleet in one or a few data centres.
+/// In code, start from [`with_identity`](Self::with_identity). To read a file, call [`load`](Self::load). A node needs
+/// [`enabled`](Self::enabled), [`seeds`](Self::seeds) unless it is the first, and a certificate from
+/// [`tls`](Self::tls), [`identity`](Self::identity) or [`token_file`](Self::token_file). The other defaults suit a
+/// fleet in one or a few data centres.
 ///
 /// In a file the settings go into the `[cluster]` table under their serde names: kebab-case, with intervals in whole
 /// milliseconds (`gossip-interval-ms`). Environment variables override the file: `PHALANX_BIND_PORT`, `PHALANX_TLS_CA`,
@@ -86,11 +88,11 @@ pub struct Config {
     /// `None`.
     pub enabled: bool,
 
-    /// The node's id, or `"auto"`: the id in its certificate. Default: `"auto"`.
+    /// The node's id, or `"auto"` for the id in its certificate. Default: `"auto"`.
     ///
     /// An explicit id must match the certificate, which guards against swapped certificates. With
-    /// `tls.shared-certificate`, `"auto"` generates a UUID at each start, so peers see a restarted node as a new one;
-    /// set an id to avoid that.
+    /// `tls.shared-certificate`, `"auto"` generates a UUID for each new `Cluster`, so peers see a restarted process as
+    /// a new node. Set an id to avoid that.
     pub node_id: String,
 
     /// The address the node's socket is bound to. Default: `0.0.0.0`, every IPv4 address of the host.
@@ -130,16 +132,16 @@ pub struct Config {
     /// The directory in which the node saves its peers and epoch for the next start. Default: none.
     ///
     /// With it, a cluster that went down as a whole reassembles without seeds, and a node's epoch grows even if its
-    /// clock was set back. The directory is created if needed, and has one file per node id, readable only by its
-    /// owner. A damaged file is set aside; neither that nor a full disk stops the node
+    /// clock was set back. The directory is created if needed, and has one file for each node id, which only its owner
+    /// can read. A damaged file is set aside; neither that nor a full disk stops the node
     /// ([`EventKind::StateFileFault`](crate::EventKind::StateFileFault)).
     pub state_dir: Option<PathBuf>,
 
     /// Whether shared records are saved in `state-dir` too. Default: `false`.
     ///
     /// Only a cluster that may go down as a whole needs this; a single node recovers from its peers. The file is about
-    /// the size of the records. It is rewritten when the node stops, and after changes at most every ten seconds and
-    /// for at most a thirtieth of the time.
+    /// the size of the records. It is rewritten when the node stops, and at most every ten seconds after changes. A
+    /// large file is rewritten less often, so that writing takes at most a thirtieth of the time.
     pub persist_state: bool,
 
     /// The time between gossip rounds. Unit: whole milliseconds, 1 to a day. Default: 200 ms.
@@ -151,43 +153,49 @@ pub struct Config {
 
     /// The number of random peers in each gossip round. Unit: peers, 1 to 64. Default: 2.
     ///
-    /// More reaches a missed node in fewer intervals and costs that many more packets; with 1 a lossy network
-    /// needs about twice as long. In a full mesh, one fixed peer replaces two of them until a loss is repaired.
+    /// A higher fanout reaches a missed node in fewer rounds, and costs more packets. With 1, a lossy network needs
+    /// about twice as long. In a full mesh, a node gossips to one fixed peer in place of two random ones, except after
+    /// it has repaired a loss.
     pub gossip_fanout: usize,
 
     /// The time between push-pulls with a random peer. Unit: whole milliseconds, 1 to a day. Default: 10,000 ms.
     ///
-    /// Between equal nodes a push-pull costs under 200 bytes each way, whatever they store. A shorter interval repairs
-    /// sooner what relays and gossip missed; a longer one saves little.
+    /// Between nodes with equal state, a push-pull costs under 200 bytes each way, however much they store. A shorter
+    /// interval repairs sooner what relays and gossip missed; a longer one saves little.
     #[serde(rename = "push-pull-interval-ms", with = "millis")]
     pub push_pull_interval: Duration,
 
-    /// The most records in one batch to a peer or a provider. Unit: records, 1 to 10,000. Default: 100.
+    /// The largest number of records in one batch to a peer or a provider. Unit: records, 1 to 10,000. Default: 100.
     ///
     /// Larger batches cost less per record under heavy load, but each keeps a slow provider busy for longer. A
     /// backlog of writes travels in larger batches.
     pub max_batch_size: usize,
 
-    /// The node's failure domain, such as a data centre or availability zone. Default: none. At most 64
-    /// bytes, no control characters.
+    /// The node's failure domain, such as a data centre or availability zone. Default: none. The name has at most 64
+    /// bytes, and no control characters.
     ///
-    /// A change crosses to each other zone once, or twice if small, and spreads there. Set it wherever traffic between places
-    /// costs money or time, on all nodes or on none: nodes without one are a zone of their own.
+    /// A change is sent to each other zone once, or twice if it is small, and then spreads within that zone. Set zones
+    /// wherever traffic between places costs money or time. Set them on all nodes or on none, because the nodes without
+    /// a zone form a zone of their own.
     pub zone: Option<String>,
 
-    /// Metadata for peers, such as rack, model or version. Default: none. At most 64 tags and 4 KiB, since every node
-    /// stores the tags of all others. [`Cluster::set_tags`](crate::Cluster::set_tags) changes them later.
+    /// Metadata for peers, such as rack, model or version. Default: none. A node has at most 64 tags and 4 KiB, since
+    /// every node stores the tags of all others. [`Cluster::set_tags`](crate::Cluster::set_tags) changes them later.
     pub tags: BTreeMap<String, String>,
 
-    /// The address at which peers reach the node: an IP address or a name, with a port that defaults to the bound one.
-    /// A name is resolved at the start and every 30 s, and changes are announced. Default: the bound address. If that
-    /// is `0.0.0.0` or `::`, the node uses its source address towards most seeds and peers, or else that of any route,
-    /// and chooses again when it finds seeds or peers or the host's addresses change.
+    /// The address at which peers reach the node. It is an IP address or a name, and its port defaults to the bound
+    /// port. Default: the bound address.
+    ///
+    /// A name is resolved at the start and every 30 s, and changes are announced.
+    ///
+    /// By default, a node that is bound to `0.0.0.0` or `::` advertises the source address from which it reaches most
+    /// seeds and peers. If there is none, it takes the source address of any route. It chooses again when it finds
+    /// seeds or peers, and when the host's addresses change.
     ///
     /// Set it behind address translation, and in containers whose ports are published on their host.
     ///
-    /// A loopback, or a name that has no other address, is advertised only until the node knows of a seed or peer on another
-    /// host. The node then warns, and uses the default.
+    /// A loopback address, or a name that resolves only to such addresses, is advertised only until the node knows of a
+    /// seed or peer on another host. The node then warns, and uses the default.
     pub advertise_address: Option<String>,
 
     /// The time between probes. Unit: whole milliseconds, 1 to a day. Default: 1,000 ms.
@@ -207,21 +215,22 @@ pub struct Config {
 
     /// The number of members asked for an indirect ping. Unit: members, 0 to 64. Default: 3.
     ///
-    /// With more, one bad path is less likely to make a healthy node suspect; each costs two small packets per failed
-    /// ping. With 0, every lost ack causes a suspicion.
+    /// With more members, one bad path is less likely to make a healthy node suspect. Each member costs two small
+    /// packets per failed ping. With 0, every lost ack causes a suspicion.
     pub ping_req_count: usize,
 
-    /// Scales the time that a suspect has to refute: the shortest suspicion timeout is this times
-    /// `max(1, log10 of the cluster's size)` times `ping-interval-ms`, the longest six times that. Unit:
-    /// none, 1 to 100. Default: 3.
+    /// The factor for the time in which a suspect must refute. Unit: none, 1 to 100. Default: 3.
+    ///
+    /// The shortest suspicion timeout is `suspicion-mult × max(1, log10(cluster size)) × ping-interval-ms`. The longest
+    /// is six times that.
     ///
     /// Higher values declare fewer paused nodes dead, and report real failures later.
     pub suspicion_mult: u32,
 
     /// Whether to find silent members in about a second instead of about seven. Default: `false`.
     ///
-    /// Sets `ping-interval-ms` to 200, `ping-timeout-ms` to 100 and `suspicion-mult` to 1, so leave those unset. It
-    /// costs five times the probes. Use it on all nodes or none, and only with round trips well below 100 ms. Packet
+    /// This sets `ping-interval-ms` to 200, `ping-timeout-ms` to 100 and `suspicion-mult` to 1, so leave those unset.
+    /// It costs five times the probes. Use it on all nodes or none, and only with round trips well below 100 ms. Packet
     /// loss causes no false deaths with it, but a node that pauses for longer than a suspicion is declared dead.
     pub fast_detection: bool,
 
@@ -255,7 +264,8 @@ pub struct Config {
     /// could sign as any other.
     pub sign: Sign,
 
-    /// The types to sign, if not all: `["circuit-breaker", "drain"]`. Default: none. At most 256.
+    /// The types to sign if [`sign`](Self::sign) is not `All`, such as `["circuit-breaker", "drain"]`. Default: none.
+    /// The list has at most 256 types.
     ///
     /// For rare, important records such as drain orders, signing adds a millisecond or two; for tracked connections it
     /// dominates the cost. The notes on [`sign`](Self::sign) apply.
@@ -263,36 +273,44 @@ pub struct Config {
 
     /// Whether only certificates with a [grant](crate::Grants) may give orders. Default: [`Roles::Off`].
     ///
-    /// Take a running cluster through [`Roles::Report`], and enforce once [`Cluster::roles`](crate::Cluster::roles) finds no
-    /// obstacle. Orders, health, circuits and the progress of drains are then signed, whatever [`sign`](Self::sign) says.
+    /// In a running cluster, first set [`Roles::Report`] on all nodes. Set [`Roles::Enforce`] once
+    /// [`Cluster::roles`](crate::Cluster::roles) finds no obstacle. Orders, health, circuits and the progress of drains
+    /// are then signed, whatever [`sign`](Self::sign) says.
     pub roles: Roles,
 
-    /// Your own types that [`roles`](Self::roles) guard like `backend`, `drain` and `lb-limit-rule`. Default: none. At most
-    /// 128. Use the same list on all nodes, and add a type that has records only while all are in [`Roles::Report`].
+    /// Further types that only nodes with a grant may write when [`roles`](Self::roles) are enforced. `backend`,
+    /// `drain` and `lb-limit-rule` need not be listed. Default: none.
+    ///
+    /// The list has at most 128 types, and should be the same on all nodes. If a type has records already, add it only
+    /// while all nodes are set to [`Roles::Report`].
     pub guard_types: Vec<String>,
 
-    /// The node's certificate files. Default: none; required unless [`identity`](Self::identity) is set.
+    /// The node's certificate files. Default: none. They are required unless the node has an
+    /// [`identity`](Self::identity) or a [token](Self::token_file).
     pub tls: TlsConfig,
 
-    /// `tls.token-file`: a file with a token, with which a node that has no certificate enrols when it starts. The variable
-    /// `PHALANX_TOKEN` may hold the token instead. Default: none.
+    /// A file with a token, with which a node that has no certificate enrols when it starts. The setting is named
+    /// `tls.token-file`. The variable `PHALANX_TOKEN` may hold the token instead. Default: none.
     ///
-    /// The node writes its files to `tls.ca`, `tls.cert` and `tls.key`, or else to `tls` in [`state_dir`](Self::state_dir).
-    /// From then on it renews its certificate by itself, and reads the token again only if the certificate is of no use.
-    /// This needs the feature `authority`, and write access to the certificate's directory. Without a `zone` or `seeds`, it
-    /// takes those that its issuer names. With serde, the key is `"tls.token-file"` beside `tls`, whose fields are final.
+    /// The node writes its files to `tls.ca`, `tls.cert` and `tls.key`, or else to `tls` in
+    /// [`state_dir`](Self::state_dir). From then on it renews its certificate by itself, and reads the token again only
+    /// if the certificate can no longer be used. This needs the feature `authority`, and write access to the
+    /// certificate's directory. Without a `zone` or `seeds`, the node takes those that its issuer names. With serde,
+    /// `"tls.token-file"` is one key at the same level as `tls`.
     #[serde(rename = "tls.token-file", skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
 
-    /// `tls.names`: a rule that takes node ids from other names than phalanx's own URIs. Default: none.
+    /// A rule that takes node ids from DNS names or SPIFFE ids, in place of phalanx's own URIs. The setting is named
+    /// `tls.names`. Default: none.
     ///
     /// With a DNS pattern such as `*.lb.example.com`, the id is the first label. With a SPIFFE prefix such as
     /// `spiffe://example.com/ns/edge/sa`, it is the one segment that follows. Every other name is refused, and no
-    /// certificate pins a zone. Use the same rule on all nodes. With serde, the key is `"tls.names"` beside `tls`.
+    /// certificate pins a zone. Use the same rule on all nodes. With serde, `"tls.names"` is one key at the same level
+    /// as `tls`.
     ///
-    /// Whoever gets a fitting name from the CA is a member, so never use a public CA. Tokens do not work with a rule.
-    /// Exactly one name of a certificate must fit, and the rule's domain is the cluster's name. A wildcard certificate names
-    /// no single node, and needs `tls.shared-certificate`. To change the rule, restart all nodes.
+    /// Anyone who gets a matching name from the CA is a member, so never use a public CA. Tokens do not work with a
+    /// rule. Exactly one name of a certificate must match, and the rule's domain is the cluster's name. A wildcard
+    /// certificate names no single node, and needs `tls.shared-certificate`. To change the rule, restart all nodes.
     #[serde(rename = "tls.names", skip_serializing_if = "Option::is_none")]
     pub names: Option<String>,
 
@@ -306,28 +324,32 @@ pub struct Config {
 
     /// How long a tombstone is kept. Unit: whole milliseconds, 1 to a year. Default: 86,400,000 ms, a day.
     ///
-    /// Each tombstone costs memory. That of a record with a time to live, such as a tracked connection, is kept at most
-    /// ten minutes past the record's expiry. A node that was away for longer resurrects nothing, but a value that
-    /// reaches no other node within this time may survive a deletion that had seen it.
+    /// Each tombstone costs memory. If the record had a time to live, as a tracked connection does, its tombstone is
+    /// kept for at most ten minutes past the record's expiry.
+    ///
+    /// A node that was away for longer than `tombstone-ttl-ms` does not bring deleted records back. But a value that
+    /// reaches no other node within this time may survive a later deletion.
     #[serde(rename = "tombstone-ttl-ms", with = "millis")]
     pub tombstone_ttl: Duration,
 
-    /// The most connections open at once; the least recently used is closed first. Unit: connections, 1 to 65,536.
-    /// Default: 512.
+    /// The largest number of open connections. At the limit, the least recently used one is closed. Unit: connections,
+    /// 1 to 65,536. Default: 512.
     ///
     /// Raise it in a larger cluster that uses limits, confirmed writes or direct messages to every member.
     pub max_connections: usize,
 
-    /// The mean number of connections kept within the zone; other members are dialled when needed. A cluster of up to
-    /// twice as many nodes is a full mesh. Unit: connections, 4 to 65,536, of which at most half of `max_connections`
-    /// count. Default: 16.
+    /// The mean number of connections that the node keeps within its zone. Other members are dialled when needed. Unit:
+    /// connections, 4 to 65,536. Default: 16.
+    ///
+    /// The value is capped at half of `max_connections`. A cluster with up to twice this number of nodes is a full
+    /// mesh.
     ///
     /// More connections save hops in a cluster of thousands. Each costs memory and a keep-alive every 100 seconds.
     pub kept_connections: usize,
 
     /// An identity supplied by the program instead of read from files. Default: none.
     ///
-    /// Takes precedence over [`tls`](Self::tls). serde skips it, and `Debug` shows no secret.
+    /// It takes precedence over [`tls`](Self::tls). serde skips it, and `Debug` shows no secret.
     #[serde(skip)]
     pub identity: Option<Identity>,
 
@@ -383,7 +405,7 @@ impl Config {
     }
 }
 
-/// The data that nodes sign: see [`Config::sign`].
+/// The data that nodes sign. See [`Config::sign`].
 ///
 /// # Examples
 /// ```
@@ -396,10 +418,10 @@ impl Config {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Sign {
-    /// A node's membership claims: that it is alive, at which address, and that it leaves.
+    /// A node signs its membership claims: that it is alive, at which address, and that it leaves.
     #[default]
     Claims,
-    /// Every record of shared state as well.
+    /// A node signs its claims, and every record of shared state.
     All,
 }
 

@@ -20,9 +20,10 @@ use super::Config;
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Profile {
-    /// One host or one rack: round trips far below a millisecond, hardly a packet lost.
+    /// The nodes share one host or one rack. Round trips take far less than a millisecond, and hardly a packet is lost.
     Local,
-    /// One data centre or several: round trips of some milliseconds within a zone, and up to 300 ms between zones.
+    /// The nodes are in one data centre or several. Round trips take some milliseconds within a zone, and up to 300 ms
+    /// between zones.
     #[default]
     Lan,
     /// Most nodes are far from most others, over links that are slow, lossy or costly.
@@ -47,7 +48,7 @@ impl Profile {
 }
 
 impl Config {
-    /// The defaults, with the intervals of a profile.
+    /// Returns the defaults, with the intervals of a profile.
     ///
     /// # Examples
     /// ```

@@ -9,10 +9,10 @@ use crate::{
     util::shown,
 };
 
-/// A node's PEM files and TLS policy. `ca`, `cert` and `key` must be set together.
+/// The TLS settings as a [`Config`](crate::Config) stores them. `ca`, `cert` and `key` must be set together.
 ///
-/// In a file: `tls.ca = "ca.pem"` under `[cluster]`, or a table `[cluster.tls]`.
-/// Its fields are final. In code, prefer [`TlsOptions`](crate::TlsOptions), which can gain settings.
+/// In code, set them with [`TlsOptions`](crate::TlsOptions). In a file, write `tls.ca = "ca.pem"` under `[cluster]`, or
+/// use a table `[cluster.tls]`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 #[expect(
@@ -23,7 +23,7 @@ pub struct TlsConfig {
     /// The cluster's trust roots: one CA, or several while one replaces another. Default: none.
     pub ca: Option<PathBuf>,
 
-    /// The node's certificate and any intermediate ones, its own first. Default: none.
+    /// The node's certificate, followed by any intermediate certificates. Default: none.
     pub cert: Option<PathBuf>,
 
     /// The certificate's private key, readable to its owner only. Default: none.
@@ -33,12 +33,12 @@ pub struct TlsConfig {
     ///
     /// The file is read at the start, and updated by [`watch`](Self::watch) or
     /// [`Cluster::reload_identity`](crate::Cluster::reload_identity). A newer list given to any node spreads to all.
-    /// Only a node with a [`state_dir`](crate::Config::state_dir) saves such a list. Any other restarts with this file, until a peer
-    /// sends the list again. A list may have 16 MiB.
+    /// Only a node with a [`state_dir`](crate::Config::state_dir) saves such a list. Any other node restarts with this
+    /// file, until a peer sends the list again. A list may have up to 16 MiB.
     pub crl: Option<PathBuf>,
 
-    /// Whether peers are refused whose authority has no revocation list here. Default: `false`, which trusts
-    /// every unexpired certificate of such an authority.
+    /// Whether to refuse a peer if this node has no revocation list of the peer's authority. Default: `false`, which
+    /// trusts every unexpired certificate of such an authority.
     ///
     /// If set, a node does not start without a list. An overdue list still applies and causes a warning, because
     /// refusing all peers would bring the cluster down whenever the authority is late.
@@ -50,7 +50,7 @@ pub struct TlsConfig {
     /// only where nodes cannot be given certificates of their own, and on all nodes at once.
     pub shared_certificate: bool,
 
-    /// Whether to reload the files when their contents change. Default: `false`. Needs `ca`, `cert` and `key`.
+    /// Whether to reload the files when their contents change. Default: `false`. This needs `ca`, `cert` and `key`.
     ///
     /// The files are checked together. If they do not match, are not valid now, or name another node, the current
     /// identity stays in use, and [`EventKind::IdentityReloadFailed`](crate::EventKind::IdentityReloadFailed) says why.

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use super::{Config, TlsConfig};
 
-/// A node's PEM files and TLS policy, for [`Config::set_tls`]. Unlike [`TlsConfig`], it can gain settings.
+/// A builder for a node's PEM files and TLS policy. Pass it to [`Config::set_tls`].
 ///
 /// # Examples
 /// ```
@@ -26,7 +26,8 @@ pub struct TlsOptions {
 }
 
 impl TlsOptions {
-    /// Names the trust roots, the node's certificate and its key. With [`Config::identity`], start from `default`.
+    /// Names the trust roots, the node's certificate and its key. A node that has a [`Config::identity`] needs no
+    /// files, and starts from `TlsOptions::default()`.
     pub fn from_files(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         TlsConfig {
             ca: Some(ca.into()),
@@ -37,37 +38,37 @@ impl TlsOptions {
         .into()
     }
 
-    /// Names the file of revocation lists: see [`TlsConfig::crl`].
+    /// Names the file of revocation lists. See [`TlsConfig::crl`].
     pub fn with_crl(mut self, crl: impl Into<PathBuf>) -> Self {
         self.base.crl = Some(crl.into());
         self
     }
 
-    /// Names a token, with which the node enrols if it has no certificate: see [`Config::token_file`].
+    /// Names a token, with which the node enrols if it has no certificate. See [`Config::token_file`].
     pub fn with_token_file(mut self, token: impl Into<PathBuf>) -> Self {
         self.token_file = Some(token.into());
         self
     }
 
-    /// Takes node ids from DNS names or other SPIFFE ids: see [`Config::names`].
+    /// Takes node ids from DNS names or other SPIFFE ids. See [`Config::names`].
     pub fn with_names(mut self, rule: impl Into<String>) -> Self {
         self.names = Some(rule.into());
         self
     }
 
-    /// Refuses peers whose authority has no revocation list: see [`TlsConfig::crl_required`].
+    /// Refuses peers whose authority has no revocation list. See [`TlsConfig::crl_required`].
     pub fn require_crl(mut self) -> Self {
         self.base.crl_required = true;
         self
     }
 
-    /// Admits a certificate that names no node: see [`TlsConfig::shared_certificate`].
+    /// Admits a certificate that names no node. See [`TlsConfig::shared_certificate`].
     pub fn allow_shared_certificate(mut self) -> Self {
         self.base.shared_certificate = true;
         self
     }
 
-    /// Checks the files at this interval and reloads them when they change: see [`TlsConfig::watch`].
+    /// Checks the files at this interval and reloads them when they change. See [`TlsConfig::watch`].
     pub fn watch_every(mut self, interval: Duration) -> Self {
         self.base.watch = true;
         self.base.watch_interval = interval;

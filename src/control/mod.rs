@@ -1,5 +1,6 @@
 //! The control socket, through which `phalanx members`, `phalanx drain` and the other commands reach a running node.
-//! The agent serves it, and so can any program that embeds a node. Needs the feature `control`, and Unix.
+//!
+//! The agent serves it, and so can any program that embeds a node. This module needs the feature `control`, and Unix.
 //!
 //! ```no_run
 //! use phalanx::{Cluster, Config, control, lb::Fleet};
@@ -68,11 +69,13 @@ const POLL: Duration = Duration::from_millis(20);
 ///
 /// Needs the feature `control`.
 ///
-/// Replaces a socket left by a killed process, and waits for a predecessor ([`Cluster::take_over`]) to close its own.
-/// See [`Control`] for more options.
+/// It replaces a socket left by a killed process, and waits for a predecessor ([`Cluster::take_over`]) to close its
+/// own. See [`Control`] for more options.
 ///
 /// # Errors
-/// [`Error::SocketTaken`] if another process answers there; [`Error::Socket`]; [`Error::NoRuntime`].
+/// - [`Error::SocketTaken`] if another process answers there.
+/// - [`Error::Socket`] if the socket cannot be opened.
+/// - [`Error::NoRuntime`] outside a tokio runtime.
 pub async fn serve(
     cluster: &Cluster,
     fleet: Option<&Fleet>,

@@ -12,7 +12,7 @@ use crate::{NodeId, NodeInfo, NodeStatus, identity, net::ConnectionInfo, proto::
 pub struct Started {
     /// The node's id.
     pub node_id: NodeId,
-    /// The address its socket is bound to; the port is the one the system picked if `bind-port` is 0.
+    /// The address to which the socket is bound. If `bind-port` is 0, it has the port that the system picked.
     pub address: SocketAddr,
 }
 
@@ -24,7 +24,7 @@ pub struct Synced {
     pub peers: usize,
 }
 
-/// Why a node has the status it has: see [`Cluster::explain`](crate::Cluster::explain).
+/// The reasons for a node's status. [`Cluster::explain`](crate::Cluster::explain) returns them.
 ///
 /// `Display` prints a summary of a few lines.
 #[derive(Clone, Debug, Serialize)]
@@ -42,11 +42,12 @@ pub struct Explanation {
     pub last_dial_error: Option<String>,
 }
 
-/// How a connection ended.
+/// The details of a connection's end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct CloseInfo {
-    /// The close code: 0 unspecified (a crash), 1 left, 0x12 no longer trusted …; TLS alerts from 0x100.
+    /// The close code. For example, 0 means that no reason was given, as in a crash, 1 that the node left, and 0x12
+    /// that it is no longer trusted. TLS alerts start at 0x100.
     pub code: u64,
     /// The code's name.
     pub name: &'static str,

@@ -17,9 +17,9 @@ use crate::Error;
 pub enum SignatureScheme {
     /// Ed25519.
     Ed25519,
-    /// ECDSA on P-256 with SHA-256; the signature in DER (a sequence of r and s).
+    /// ECDSA on P-256 with SHA-256. The signature is in DER, as a sequence of r and s.
     EcdsaP256Sha256,
-    /// ECDSA on P-384 with SHA-384; the signature in DER.
+    /// ECDSA on P-384 with SHA-384. The signature is in DER.
     EcdsaP384Sha384,
     /// RSA-PSS with SHA-256, and a salt as long as the digest.
     RsaPssSha256,
@@ -44,26 +44,28 @@ impl SignatureScheme {
     }
 }
 
-/// A private key kept outside the library: in an HSM, behind PKCS#11, or in another process. See
-/// [`Identity::from_signing_key`](crate::Identity::from_signing_key).
+/// A private key kept outside the library: in an HSM, behind PKCS#11, or in another process.
 ///
-/// The key signs once per handshake, per new membership claim, and per record covered by `sign` or `sign-types`: one
-/// call at a time, on a dedicated thread. It may take half a second. Only that handshake, claim or record waits for it;
-/// the node and its runtime do not.
+/// See [`Identity::from_signing_key`](crate::Identity::from_signing_key).
+///
+/// The key signs once per handshake, per new membership claim, and per record covered by `sign` or `sign-types`. It
+/// gets one call at a time, on a dedicated thread. A call may take up to half a second. Only that handshake, claim or
+/// record waits for it; the node and its runtime do not.
 ///
 /// Claims go first, then handshakes, then records, but none starves. A handshake waits on tokio's blocking pool, and
-/// fails after an error, a panic or four seconds. Claims and records are tried again each second. A record is visible
-/// locally at once and reaches peers when it is signed; of several writes to one key only the latest waits.
-/// [`Cluster::stop`](crate::Cluster::stop) waits two seconds for them, and
-/// [`broadcast_many_flushed`](crate::Cluster::broadcast_many_flushed) as long as you allow.
+/// fails after an error, a panic or four seconds. Claims and records are tried again each second.
+///
+/// A record is visible locally at once and reaches peers when it is signed. If a key is written several times
+/// meanwhile, only the latest write is signed. [`Cluster::stop`](crate::Cluster::stop) waits two seconds for pending
+/// signatures, and [`broadcast_many_flushed`](crate::Cluster::broadcast_many_flushed) waits as long as you allow.
 pub trait SigningKey: Send + Sync + 'static {
-    /// The algorithm it signs with.
+    /// Returns the algorithm it signs with.
     fn scheme(&self) -> SignatureScheme;
 
     /// Signs `message`, which is not hashed yet.
     ///
     /// # Errors
-    /// Any failure to sign. The text is logged, so it must not contain secrets.
+    /// Return an error if the key cannot sign. Its text is logged, so it must not contain secrets.
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
 }
 

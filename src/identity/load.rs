@@ -21,8 +21,10 @@ impl Identity {
     /// On Unix only the owner may have access to the key file. If root owns it, its group may read it too.
     ///
     /// # Errors
-    /// [`Error::File`] if a file cannot be read; [`Error::Identity`] if one is invalid or the three do not match. An
-    /// expired certificate is accepted here, and refused when the node starts.
+    /// - [`Error::File`] if a file cannot be read.
+    /// - [`Error::Identity`] if a file is invalid, or the three do not match.
+    ///
+    /// An expired certificate is accepted here, and refused when the node starts.
     ///
     /// # Examples
     /// See [`Identity`].
@@ -35,10 +37,10 @@ impl Identity {
         Files::read(&FilePaths { ca, cert, key, crl: None })?.load(None)
     }
 
-    /// Like [`Identity::from_pem_files`], from three PEM texts.
+    /// Reads an identity from three PEM texts, which have the contents of the files of [`Identity::from_pem_files`].
     ///
     /// # Errors
-    /// [`Error::Identity`] if a text is invalid or the three do not match.
+    /// Returns [`Error::Identity`] if a text is invalid or the three do not match.
     ///
     /// # Examples
     /// ```
@@ -49,10 +51,11 @@ impl Identity {
         Self::assemble(ca, cert, key, None, &Labels::of_texts())
     }
 
-    /// Like [`Identity::from_pem`], for certificates that name their nodes as [`Config::names`] says.
+    /// Reads an identity as [`Identity::from_pem`] does, for certificates that name their nodes as [`Config::names`]
+    /// says.
     ///
     /// # Errors
-    /// [`Error::Identity`], also if `names` is no rule or the certificate is outside it.
+    /// Fails like [`Identity::from_pem`], and also if `names` is not a valid rule or the certificate does not match it.
     ///
     /// [`Config::names`]: crate::Config::names
     ///
@@ -73,20 +76,20 @@ impl Identity {
     /// stateless reset tokens are derived from the key's bytes.
     ///
     /// # Slow keys
-    /// Only the handshake, claim or record that needs a signature waits for the key. Probes, reads and unsigned writes do
-    /// not, even on a single-threaded runtime. The key signs one message at a time, so at 500 ms a node makes two
-    /// connections or signed records a second. Sign only rare types then, with `sign-types`. Until the node is connected to
-    /// all its peers, they may suspect it, which it refutes.
+    /// Only the handshake, claim or record that needs a signature waits for the key. Probes, reads and unsigned writes
+    /// do not, even on a single-threaded runtime. The key signs one message at a time, so if a signature takes 500 ms,
+    /// the node makes only two connections or signed records a second. With such a key, sign only types that are rarely
+    /// written, with `sign-types`. Until the node is connected to all its peers, they may suspect it, which it refutes.
     ///
-    /// Anyone who reaches the port can take up to four fifths of the key's time with handshakes, and so delay peers that
-    /// dial the node. Its claims and its own dials still get their turns.
+    /// Anyone who reaches the port can take up to four fifths of the key's time with handshakes, and so delay peers
+    /// that dial the node. The node's claims, and the handshakes that it starts itself, are still signed.
     ///
     /// If a record changes faster than it is signed, peers see only some of its values, and always the last. `stop` waits
     /// two seconds for signatures. Records without one then survive only with `persist-state`.
     ///
     /// # Errors
-    /// [`Error::Identity`], as [`Identity::from_pem`], and if the key does not sign within half a second or
-    /// is not the certificate's.
+    /// Fails like [`Identity::from_pem`], and also if the key does not sign within half a second or does not match the
+    /// certificate.
     ///
     /// # Examples
     /// ```

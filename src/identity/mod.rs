@@ -86,7 +86,7 @@ const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem t
 
 /// A node's certificate chain and private key, with the trust roots and revocation lists for checking peers.
 ///
-/// Cheap to clone. `Debug` shows names and dates, never the key.
+/// Clones are cheap. `Debug` shows names and dates, never the key.
 ///
 /// # Examples
 /// ```
@@ -128,7 +128,7 @@ struct Own {
 }
 
 impl Identity {
-    /// The node that the certificate names; `None` if several nodes share the certificate.
+    /// Returns the node that the certificate names, or `None` if several nodes share the certificate.
     ///
     /// # Examples
     /// See [`Identity`].
@@ -137,7 +137,7 @@ impl Identity {
         self.own.name.node.clone()
     }
 
-    /// The zone that the certificate pins, if any. Peers refuse the node in any other zone.
+    /// Returns the zone that the certificate pins, if any. Peers refuse the node in any other zone.
     ///
     /// # Examples
     /// See [`Authority::pin_zone`].
@@ -146,7 +146,7 @@ impl Identity {
         self.own.name.zone.as_deref()
     }
 
-    /// The cluster that the certificate names.
+    /// Returns the cluster that the certificate names.
     ///
     /// # Examples
     /// See [`Identity`].
@@ -155,7 +155,7 @@ impl Identity {
         &self.own.name.cluster
     }
 
-    /// The serial number of the node's certificate, in hexadecimal without leading zeros.
+    /// Returns the serial number of the node's certificate, in hexadecimal without leading zeros.
     ///
     /// # Examples
     /// ```
@@ -171,7 +171,7 @@ impl Identity {
         &self.own.serial
     }
 
-    /// The earliest expiry of the certificate and its issuers. Peers then close their connections to the node.
+    /// Returns the earliest expiry of the certificate and its issuers. Peers then close their connections to the node.
     ///
     /// # Examples
     /// ```
@@ -261,7 +261,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// A summary: `lb-1 of cluster edge (serial 3f…, valid until …, 1 root, 2 revocation lists)`.
+/// Prints a summary, such as `lb-1 of cluster edge (serial 3f…, valid until …, 1 root, 2 revocation lists)`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.node_id() {

@@ -29,8 +29,8 @@ impl Identity {
     /// that the identity does not know applies to peers whose chain contains that issuer.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the text has no list, or one that is damaged, unsupported (such as a delta list) or older
-    /// than the identity's current one.
+    /// Returns [`Error::Identity`] if the text has no list, or one that is damaged, unsupported (such as a delta list)
+    /// or older than the identity's current one.
     ///
     /// # Examples
     /// ```
@@ -52,7 +52,7 @@ impl Identity {
     /// Adds revocation lists from a PEM file, as [`Identity::with_crl_pem`] does.
     ///
     /// # Errors
-    /// Fails like that function, and with [`Error::File`] if the file cannot be read.
+    /// Fails like [`Identity::with_crl_pem`], and with [`Error::File`] if the file cannot be read.
     ///
     /// # Examples
     /// ```

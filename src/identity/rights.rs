@@ -27,8 +27,8 @@ pub(super) struct ChainGrants {
 }
 
 impl Identity {
-    /// The effective grants: those that the certificate and every intermediate above it have. A certificate that nodes
-    /// share has none. Expiry and revocation are ignored.
+    /// Returns the effective grants: those that the certificate and every intermediate above it have. A certificate
+    /// that nodes share has none. Expiry and revocation are ignored.
     ///
     /// # Examples
     /// See [`Authority::issue_granted`](crate::Authority::issue_granted).

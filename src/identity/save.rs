@@ -35,8 +35,9 @@ impl Identity {
     /// match, and should retry.
     ///
     /// # Errors
-    /// [`Error::File`] if the directory cannot be written, [`Error::Identity`] if anyone may replace files in
-    /// it, or if the identity's key is a [`SigningKey`](crate::SigningKey).
+    /// - [`Error::File`] if the directory cannot be written.
+    /// - [`Error::Identity`] if anyone may replace files in it, or if the identity's key is a
+    ///   [`SigningKey`](crate::SigningKey).
     ///
     /// # Examples
     /// See [`Identity`].

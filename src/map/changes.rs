@@ -8,7 +8,7 @@ use futures_core::Stream;
 use super::{entries::MapEntries, replica::Replica};
 use crate::driver::StreamTurn;
 
-/// A map's present entries, and then its changes: see [`Map::changes`](crate::Map::changes).
+/// A stream of a map's present entries, followed by its changes. [`Map::changes`](crate::Map::changes) returns it.
 ///
 /// Each item is a key with its new value, or with `None` if it was removed or has expired. The stream lasts across restarts
 /// of the node, and ends when the last handle of the cluster is dropped.

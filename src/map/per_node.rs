@@ -8,8 +8,9 @@ use super::node_entries::{ByNode, NodeEntries};
 use super::{MapChanges, OpenMaps, replica::Replica, rows::Rows};
 use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 
-/// A map in which each node has its own value under a key: see [`Cluster::node_map`](crate::Cluster::node_map). Clones are
-/// cheap.
+/// A map in which each node has its own value under a key.
+///
+/// [`Cluster::node_map`](crate::Cluster::node_map) opens it. Clones are cheap.
 ///
 /// The map shows the entries that the [members](crate::Cluster::members) have written since they last started. A node's
 /// entries vanish when it dies, leaves or restarts, and return if it was only cut off. So a program writes its entries again
@@ -39,45 +40,49 @@ pub struct NodeMap<T> {
     typed: Arc<NodeEntries<T>>,
 }
 
-/// Reads.
+/// # Reading
 impl<T> NodeMap<T> {
-    /// The nodes that have a key, with their values; empty if none has. This neither decodes nor allocates.
+    /// Returns the nodes that have a key, with their values. The result is empty if no node has the key. This neither
+    /// decodes nor allocates.
     #[must_use]
     pub fn get(&self, key: &str) -> Arc<ByNode<T>> {
         self.rows().get(key).unwrap_or_else(|| Arc::clone(&self.typed.nobody))
     }
 
-    /// Whether any node has a key.
+    /// Returns whether any node has a key.
     #[must_use]
     pub fn contains_key(&self, key: &str) -> bool {
         self.rows().contains_key(key)
     }
 
-    /// A copy of all entries, by key and node. It may have only some of the changes that happen during the call.
+    /// Returns a copy of all entries, by key and node. It may have only some of the changes that happen during the
+    /// call.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Arc<ByNode<T>>> {
         self.rows().all()
     }
 
-    /// The number of keys that any node has.
+    /// Returns the number of keys that any node has.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows().len()
     }
 
-    /// Whether no node has an entry.
+    /// Returns whether no node has an entry.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Like [`Map::changes`](crate::Map::changes). Each item has all values of its key, or `None` once no node has the key.
-    /// A peer that writes an equal value again causes no item.
+    /// Returns a stream of the entries and their changes, as [`Map::changes`](crate::Map::changes) does. Each item has
+    /// all values of its key, or `None` once no node has the key. A peer that writes an equal value again causes no
+    /// item.
     pub fn changes(&self) -> MapChanges<ByNode<T>> {
         MapChanges::new(&self.replica, &self.typed.shown)
     }
 
-    /// Like [`Map::unreadable`](crate::Map::unreadable), for the entries of the members.
+    /// Returns the number of the members' entries that do not decode into `T`. See
+    /// [`Map::unreadable`](crate::Map::unreadable).
     #[must_use]
     pub fn unreadable(&self) -> usize {
         self.typed.shown.unreadable_count()
@@ -89,28 +94,30 @@ impl<T> NodeMap<T> {
     }
 }
 
-/// Writes of this node's own entries.
+/// # Writing this node's entries
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     /// Writes this node's value under a key, and starts to spread it.
     ///
     /// # Errors
-    /// The errors of [`Map::insert`](crate::Map::insert).
+    /// Fails like [`Map::insert`](crate::Map::insert).
     pub fn insert(&self, key: &str, value: &T) -> Result<(), Error> {
         self.insert_with(key, value, WriteOptions::new())
     }
 
-    /// Like [`insert`](Self::insert), with a time to live or priority over other records.
+    /// Writes this node's value as [`insert`](Self::insert) does, with a time to live or with priority over other
+    /// records.
     ///
     /// # Errors
-    /// The errors of [`Map::insert`](crate::Map::insert).
+    /// Fails like [`Map::insert`](crate::Map::insert).
     pub fn insert_with(&self, key: &str, value: &T, options: impl Into<WriteOptions>) -> Result<(), Error> {
         self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
-    /// Like [`Map::insert_confirmed`](crate::Map::insert_confirmed), for this node's value.
+    /// Writes this node's value, and waits for confirmations as [`Map::insert_confirmed`](crate::Map::insert_confirmed)
+    /// does.
     ///
     /// # Errors
-    /// The errors of [`Map::insert_confirmed`](crate::Map::insert_confirmed).
+    /// Fails like [`Map::insert_confirmed`](crate::Map::insert_confirmed).
     pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
         self.insert(key, value)?;
         self.replica.confirm(key, limit).await
@@ -119,7 +126,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     /// Removes this node's value under a key, if it has one. Other nodes keep theirs.
     ///
     /// # Errors
-    /// [`Error::NotRunning`]; [`Error::InvalidKey`]; [`Error::WrongKind`]; [`Error::Forbidden`].
+    /// Fails like [`Map::remove`](crate::Map::remove).
     pub fn remove(&self, key: &str) -> Result<(), Error> {
         self.replica.remove(key)
     }

@@ -7,7 +7,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{MapChanges, OpenMaps, entries::MapEntries, replica::Replica, rows::Rows};
 use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 
-/// A map from strings to `T` that all nodes share: see [`Cluster::map`](crate::Cluster::map). Clones are cheap.
+/// A map from strings to `T` that all nodes share.
+///
+/// [`Cluster::map`](crate::Cluster::map) opens it. Clones are cheap.
 ///
 /// Any node may write any key, and the later write wins everywhere. Reads come from a decoded copy, and never wait for the
 /// protocol. The copy has this map's own write when the call returns, and the cluster's state when
@@ -38,34 +40,34 @@ pub struct Map<T> {
     entries: Arc<MapEntries<T>>,
 }
 
-/// Reads.
+/// # Reading
 impl<T> Map<T> {
-    /// The value under a key. This neither decodes nor allocates.
+    /// Returns the value under a key. This neither decodes nor allocates.
     #[must_use]
     #[inline]
     pub fn get(&self, key: &str) -> Option<Arc<T>> {
         self.rows().get(key)
     }
 
-    /// Whether a key has a value.
+    /// Returns whether a key has a value.
     #[must_use]
     pub fn contains_key(&self, key: &str) -> bool {
         self.rows().contains_key(key)
     }
 
-    /// A copy of all entries. It may have only some of the changes that happen during the call.
+    /// Returns a copy of all entries. It may have only some of the changes that happen during the call.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Arc<T>> {
         self.rows().all()
     }
 
-    /// The number of entries.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows().len()
     }
 
-    /// Whether the map has no entry.
+    /// Returns whether the map has no entry.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -74,7 +76,8 @@ impl<T> Map<T> {
     /// Returns a stream of the present entries, followed by every change, this node's included.
     ///
     /// The stream never lags: a slow reader gets the newest state of each key, removals included, and skips the states
-    /// between. It remembers only keys that exist, and removed keys that it has reported.
+    /// between. Its memory is bounded, because it queues only keys that exist, and removals of keys that the reader has
+    /// seen.
     ///
     /// # Examples
     /// ```
@@ -90,8 +93,8 @@ impl<T> Map<T> {
         MapChanges::new(&self.replica, &self.entries)
     }
 
-    /// The number of stored entries that do not decode into `T`, as another version of the program may write them. They
-    /// count as absent here, are logged, and still replicate.
+    /// Returns the number of stored entries that do not decode into `T`, as another version of the program may write
+    /// them. They count as absent here, are logged, and still replicate.
     #[must_use]
     pub fn unreadable(&self) -> usize {
         self.entries.unreadable_count()
@@ -104,23 +107,29 @@ impl<T> Map<T> {
     }
 }
 
-/// Writes.
+/// # Writing
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// Writes an entry and starts to spread it, without waiting for a peer.
     ///
     /// # Errors
-    /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the key has 1 to 512 bytes; [`Error::ValueTooLarge`] over
-    /// 256 KiB; [`Error::Encode`], [`Error::MalformedValue`] or [`Error::Decode`] unless `T` can read what it writes;
-    /// [`Error::Overloaded`] if 16 MiB are unsent; [`Error::WrongKind`]; [`Error::TooManyTypes`]; [`Error::Forbidden`].
-    /// After an error nothing was written.
+    /// After an error, nothing was written.
+    ///
+    /// - [`Error::NotRunning`] if the node is enabled, but not running.
+    /// - [`Error::InvalidKey`] unless the key has 1 to 512 bytes.
+    /// - [`Error::ValueTooLarge`] if the value has more than 256 KiB.
+    /// - [`Error::Encode`], [`Error::MalformedValue`] or [`Error::Decode`] if `T` cannot be serialised and read back.
+    /// - [`Error::Overloaded`] if more than 16 MiB wait to be sent.
+    /// - [`Error::WrongKind`] if this node knows the name as per-node and the map is shared, or the reverse.
+    /// - [`Error::TooManyTypes`] if the map would be the 257th type of records.
+    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
     pub fn insert(&self, key: &str, value: &T) -> Result<(), Error> {
         self.insert_with(key, value, WriteOptions::new())
     }
 
-    /// Like [`insert`](Self::insert), with a time to live or priority over other records.
+    /// Writes an entry as [`insert`](Self::insert) does, with a time to live or with priority over other records.
     ///
     /// # Errors
-    /// The errors of [`insert`](Self::insert).
+    /// Fails like [`insert`](Self::insert).
     ///
     /// # Examples
     /// ```
@@ -135,14 +144,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
-    /// Like [`insert`](Self::insert), then waits up to `limit` until every alive node has the entry in memory. Their maps show
-    /// it a moment later. Returns which nodes have confirmed it and which have not; a timeout is not an error.
+    /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `limit` until every alive node has the
+    /// entry in memory. Their maps show it a moment later. Returns which nodes have confirmed it and which have not. A
+    /// timeout is not an error.
     ///
     /// To confirm an entry with a time to live, call [`Cluster::holders`](crate::Cluster::holders) after the write.
     ///
     /// # Errors
-    /// The errors of [`insert`](Self::insert); [`Error::NotRunning`] also if the node stops during the wait, in which case
-    /// the entry has been written.
+    /// Fails like [`insert`](Self::insert). It also returns [`Error::NotRunning`] if the node stops during the wait, in
+    /// which case the entry has been written.
     pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
         self.insert(key, value)?;
         self.replica.confirm(key, limit).await
@@ -150,15 +160,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 
     /// Gives an entry `ttl` to live from now, for a sliding expiry. Returns whether this node has the entry.
     ///
-    /// It writes nothing while over half of `ttl` is left, so every request may call it. An entry thus ends between half and
-    /// all of `ttl` after the last call. An entry without a time to live stays permanent.
+    /// It writes nothing while over half of `ttl` is left, so every request may call it. An entry thus expires between
+    /// half and all of `ttl` after the last call. An entry without a time to live stays permanent.
     ///
     /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A removal is remembered until
     /// ten minutes after the entry would have expired. A node that is cut off for longer, and goes on prolonging the entry,
     /// brings it back.
     ///
     /// # Errors
-    /// The errors of [`remove`](Self::remove).
+    /// Fails like [`remove`](Self::remove).
     ///
     /// # Examples
     /// ```
@@ -180,22 +190,24 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 
     /// Removes a key on all nodes. The removal also wins over an earlier write that has not arrived here yet.
     ///
-    /// For that, each call writes a tombstone, which costs every node a record without a value. That of an entry with a time
-    /// to live goes ten minutes after the entry would have expired. That of a permanent or absent key lasts for
-    /// `tombstone-ttl-ms`, a day by default. So do not call this for every key that a visitor names.
+    /// For that, each call writes a tombstone, which costs every node a record without a value. If the entry had a time
+    /// to live, the tombstone is dropped ten minutes after the entry would have expired. The tombstone of a permanent
+    /// or absent key lasts for `tombstone-ttl-ms`, a day by default. So do not call this for every key that a visitor
+    /// names.
     ///
     /// # Errors
-    /// The errors of [`insert`](Self::insert) that are not about the value.
+    /// Returns the errors of [`insert`](Self::insert) that are not about the value.
     pub fn remove(&self, key: &str) -> Result<(), Error> {
         self.replica.remove(key)
     }
 
-    /// Like [`remove`](Self::remove), then waits up to `limit` until every alive node has the removal in memory. Returns which
-    /// nodes have confirmed it; the others may still have the entry. A timeout is not an error.
+    /// Removes a key as [`remove`](Self::remove) does, and then waits up to `limit` until every alive node has the
+    /// removal in memory. Returns which nodes have confirmed it; the others may still have the entry. A timeout is not
+    /// an error.
     ///
     /// # Errors
-    /// The errors of [`remove`](Self::remove); [`Error::NotRunning`] also if the node stops during the wait, in which case
-    /// the removal has been written.
+    /// Fails like [`remove`](Self::remove). It also returns [`Error::NotRunning`] if the node stops during the wait, in
+    /// which case the removal has been written.
     pub async fn remove_confirmed(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
         self.remove(key)?;
         self.replica.confirm(key, limit).await

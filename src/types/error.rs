@@ -58,7 +58,7 @@ pub enum Error {
         /// Every fault found.
         faults: Vec<ConfigFault>,
     },
-    /// Settings that a running node cannot change; all of them are listed. Nothing was changed.
+    /// A running node cannot change these settings. All of them are listed. Nothing was changed.
     #[error(
         "{}\nnothing was changed; stop the node, update the configuration, start it again",
         kept(changes)
@@ -79,7 +79,7 @@ pub enum Error {
         /// The suggested fix.
         remedy: String,
     },
-    /// A certificate, key or revocation list that cannot be used.
+    /// A certificate, key or revocation list cannot be used.
     #[error("{what}: {fault}; {remedy}")]
     Identity {
         /// The affected part, with its path if it has one.
@@ -156,7 +156,7 @@ pub enum Error {
     InvalidKey {
         /// Its length.
         size: usize,
-        /// The longest allowed.
+        /// The greatest length that is allowed.
         limit: usize,
     },
     /// The type cannot be switched off or on.
@@ -181,7 +181,7 @@ pub enum Error {
         /// The cause, and the remedy.
         reason: &'static str,
     },
-    /// The thread of a table or message handler could not be spawned.
+    /// A thread that the node, a map or a table needs could not be spawned.
     #[error(
         "no thread for a table or a handler of messages: {source}; raise the limit of threads, or drop some"
     )]
@@ -207,7 +207,7 @@ pub enum Error {
         /// The target.
         target: String,
     },
-    /// A name of a state type that cannot be used.
+    /// The name of a state type is invalid.
     #[error("state type {name:?}: {fault}; use 1 to 64 bytes without control characters")]
     InvalidStateType {
         /// The name, truncated.
@@ -215,7 +215,7 @@ pub enum Error {
         /// The rule that it breaks.
         fault: String,
     },
-    /// A value over the limit.
+    /// A value is over the size limit.
     #[error("value of at least {size} bytes: the limit is {limit}; split it, or share a reference to it")]
     ValueTooLarge {
         /// How many bytes it had when the limit was passed.
@@ -223,7 +223,7 @@ pub enum Error {
         /// The limit.
         limit: usize,
     },
-    /// Bytes that are not one MessagePack value.
+    /// The bytes are not exactly one MessagePack value.
     #[error("not a MessagePack value, at byte {at}: {fault}")]
     MalformedValue {
         /// The byte offset.
@@ -243,7 +243,7 @@ pub enum Error {
         /// The deserialiser's error.
         source: Cause,
     },
-    /// A record that names another node as its writer. None of its batch was accepted.
+    /// A record names another node as its writer. None of its batch was accepted.
     #[error(
         "record {index} of the batch ({key:?}) names {source_node} as its source; a node writes only its own records ({node_id})"
     )]
@@ -257,14 +257,14 @@ pub enum Error {
         /// This node.
         node_id: NodeId,
     },
-    /// A version too far ahead of the wall clock. None of its batch was accepted.
+    /// A version is too far ahead of the wall clock. None of its batch was accepted.
     #[error(
         "version {version} is over the bound {bound} that the wall clock allows; take versions from next_version"
     )]
     VersionTooHigh {
         /// The version.
         version: u64,
-        /// The greatest allowed now.
+        /// The greatest version that is allowed now.
         bound: u64,
     },
     /// Records are written faster than they can be sent. The record was not accepted.
@@ -310,7 +310,7 @@ pub enum Error {
         /// The configuration key.
         key: &'static str,
     },
-    /// The node's metadata is over a limit.
+    /// The node's tags, or a direct message, are over a limit.
     #[error("{what}: {size} is over the limit of {limit}")]
     TooLarge {
         /// The item that is too large.
@@ -338,7 +338,7 @@ pub enum Error {
         /// The channel.
         channel: String,
     },
-    /// A direct message that was not delivered, or not answered.
+    /// A direct message was not delivered, or not answered.
     #[error("message to {node_id} on channel {channel:?}: {fault}")]
     Direct {
         /// The recipient.
@@ -367,7 +367,7 @@ pub enum Error {
         /// The socket's path.
         path: PathBuf,
     },
-    /// Only dead and left nodes can be forgotten.
+    /// A node can be forgotten only if it is dead, has left, or is in an unreachable zone.
     #[error("node {node_id} is {status}; only dead and left nodes can be forgotten")]
     NotForgettable {
         /// The node.
@@ -395,7 +395,7 @@ pub enum Error {
         node_id: NodeId,
         /// The guarded type.
         state_type: String,
-        /// The certificate has the grant, but has ended.
+        /// Whether the certificate has the grant, but has expired.
         is_expired: bool,
         /// The live members that have the grant.
         operators: Vec<NodeId>,
@@ -505,7 +505,7 @@ pub enum DirectFault {
 }
 
 impl DirectFault {
-    /// Whether the handler may have been called, or may still be. If not, a retry keeps delivery at most once.
+    /// Returns whether the handler may have been called, or may still be. If not, a retry keeps delivery at most once.
     #[must_use]
     pub const fn may_have_arrived(&self) -> bool {
         match self {

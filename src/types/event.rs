@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::{NodeId, NodeInfo, SyncableState};
 
 /// The kind of a [`ClusterEvent`].
+///
+/// Logs, serde and `phalanx watch` write the kinds in kebab-case, such as `node-join`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -33,7 +35,7 @@ pub enum EventKind {
     SyncSwitched,
     /// A record made its type's provider panic, and is withheld from it until it is written again.
     RecordQuarantined,
-    /// A peer sent a record without a valid signature of its writer. Reported at most once a minute per peer.
+    /// A peer sent a record without a valid signature of its writer. This is reported at most once a minute per peer.
     RecordForged,
     /// This node lost so many members at once that it considers itself isolated, and keeps their state.
     IsolationSuspected,
@@ -44,9 +46,10 @@ pub enum EventKind {
     ZoneUnreachable,
     /// A node of an unreachable zone answered again.
     ZoneReachable,
-    /// This node's certificate or one of its issuers expires soon, or has expired. Reported three times before expiry
-    /// and once at it, starting with a fifteenth of the lifetime left (at most 30 days), after automatic renewal is
-    /// due.
+    /// This node's certificate or one of its issuers expires soon, or has expired.
+    ///
+    /// This is reported three times before the expiry, and once at the expiry. The first report comes when a fifteenth
+    /// of the lifetime is left, but at most 30 days. An automatic renewal is overdue by then.
     IdentityExpiring,
     /// A new identity could not be loaded; the old one stays in use.
     IdentityReloadFailed,
@@ -59,7 +62,7 @@ pub enum EventKind {
     ClusterStarted,
     /// This node has stopped.
     ClusterStopped,
-    /// Another process has taken this node over: see [`Cluster::take_over`](crate::Cluster::take_over). The last known
+    /// Another process has taken this node over. See [`Cluster::take_over`](crate::Cluster::take_over). The last known
     /// state stays readable until this one stops.
     ClusterHandedOver,
     /// The reader was too slow, and events were dropped.
@@ -67,7 +70,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// The kind in kebab-case: `"node-join"`.
+    /// Returns the kind in kebab-case: `"node-join"`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -198,19 +201,19 @@ pub struct ClusterEvent {
 }
 
 impl ClusterEvent {
-    /// The member that the event describes, whichever variant of [`EventData`] carries it.
+    /// Returns the member that the event describes, whichever variant of [`EventData`] carries it.
     #[must_use]
     pub fn member(&self) -> Option<&NodeInfo> {
         if let EventData::Member { info, .. } = &self.data { Some(info) } else { None }
     }
 
-    /// The record that the event describes, whichever variant carries it.
+    /// Returns the record that the event describes, whichever variant carries it.
     #[must_use]
     pub fn record(&self) -> Option<&SyncableState> {
         if let EventData::State { record, .. } = &self.data { Some(record) } else { None }
     }
 
-    /// The cause of the event, for people to read, whichever variant carries it.
+    /// Returns the cause of the event, for people to read, whichever variant carries it.
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
         match &self.data {

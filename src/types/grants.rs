@@ -11,7 +11,9 @@ const OPERATOR: &str = "operator";
 const WRITES: &str = "writes:";
 const NONE: &str = "none";
 
-/// The guarded types that a node may write: all as an `operator`, or one for each `writes:TYPE`. The default is none.
+/// The guarded types that a node may write.
+///
+/// The grant `operator` covers all types, and each grant `writes:TYPE` covers one. By default, a node has no grant.
 ///
 /// A certificate has each grant in its subject, as `OU=phalanx:operator` or `OU=phalanx:writes:TYPE`. The serialised
 /// form is a list of words. Deserialising skips unknown words, which a later version may send.
@@ -46,16 +48,17 @@ pub(crate) struct SignerRights {
 }
 
 impl Grants {
-    /// The grant to write every type.
+    /// Returns the grant to write every type.
     #[must_use]
     pub fn operator() -> Self {
         Self { is_operator: true, types: BTreeSet::new() }
     }
 
-    /// The grant to write one type.
+    /// Returns the grant to write one type.
     ///
     /// # Errors
-    /// [`Error::Identity`] unless the name has 1 to 64 bytes, no control character or comma, and no space at either end.
+    /// Returns [`Error::Identity`] unless the name has 1 to 64 bytes, no control character or comma, and no space at
+    /// either end.
     pub fn writes(type_name: &str) -> Result<Self, Error> {
         // Commas separate grants in text, where the type "a, operator" would read as two.
         let is_valid = (1..=TYPE_LEN_MAX).contains(&type_name.len())
@@ -68,7 +71,7 @@ impl Grants {
         Ok(Self { is_operator: false, types: [type_name.into()].into() })
     }
 
-    /// The grants that either side has.
+    /// Returns the grants that either side has.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         if self.is_operator || other.is_operator {
@@ -77,25 +80,25 @@ impl Grants {
         Self { is_operator: false, types: &self.types | &other.types }
     }
 
-    /// Whether these grants allow everything that `other` allows.
+    /// Returns whether these grants allow everything that `other` allows.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.is_operator || !other.is_operator && self.types.is_superset(&other.types)
     }
 
-    /// Whether the grant `operator` is among them.
+    /// Returns whether the grant `operator` is among them.
     #[must_use]
     pub fn is_operator(&self) -> bool {
         self.is_operator
     }
 
-    /// Whether there is no grant, as for a plain member.
+    /// Returns whether there is no grant, as for a plain member.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.is_operator && self.types.is_empty()
     }
 
-    /// Whether they allow writing a guarded type of that name.
+    /// Returns whether these grants allow writing a guarded type of that name.
     #[must_use]
     pub fn may_write(&self, type_name: &str) -> bool {
         self.is_operator || self.types.contains(type_name)

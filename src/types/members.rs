@@ -40,9 +40,9 @@ pub struct LiveMember {
     pub node_id: NodeId,
     /// Its advertised address.
     pub address: SocketAddr,
-    /// Identifies its current run, and so changes when it restarts.
+    /// The number that identifies the member's current run. It changes when the member restarts.
     pub epoch: u64,
-    /// `Alive` or `Suspect`.
+    /// The member's status, which is `Alive` or `Suspect`.
     pub status: NodeStatus,
     /// The zone that it claims.
     pub zone: Option<String>,
@@ -52,7 +52,7 @@ pub struct LiveMember {
     pub(crate) hash: u64,
 }
 
-/// The alive and suspect members at one moment, this node included: see [`Cluster::members`](crate::Cluster::members).
+/// The alive and suspect members at one moment, this node included. See [`Cluster::members`](crate::Cluster::members).
 ///
 /// A snapshot never changes, and clones are cheap.
 ///
@@ -80,44 +80,45 @@ impl Membership {
         Self { members, jobs, latest }
     }
 
-    /// The members, in the order of their ids.
+    /// Returns the members, in the order of their ids.
     #[must_use]
     pub fn iter(&self) -> <&Self as IntoIterator>::IntoIter {
         self.into_iter()
     }
 
-    /// The member with this id, if it is alive or suspect.
+    /// Returns the member with this id, if it is alive or suspect.
     #[must_use]
     pub fn get(&self, node: &NodeId) -> Option<&LiveMember> {
         let place = self.members.binary_search_by(|member| member.node_id.cmp(node)).ok()?;
         Some(&self.members[place])
     }
 
-    /// The number of members.
+    /// Returns the number of members.
     #[must_use]
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there is no member, which means that the node is not running.
+    /// Returns whether there is no member, which means that the node is not running.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// The member that owns a key, by rendezvous hashing; `None` if there is no member.
+    /// Returns the member that owns a key, or `None` if there is no member. The owner is chosen by rendezvous hashing.
     ///
     /// Nodes that see the same ids name the same owner, in every release and on every platform. A suspicion moves no key. A
     /// node that joins takes an even share from the others, and only the keys of a departed node move.
     ///
-    /// **An owner is no lock.** During a join, a death or a partition, two nodes can each take themselves for the owner.
+    /// **Ownership is not a lock.** During a join, a death or a partition, two nodes can each take themselves for the
+    /// owner.
     #[must_use]
     pub fn owner(&self, key: impl AsRef<[u8]>) -> Option<&NodeId> {
         self.owner_where(key, |_| true)
     }
 
-    /// Like [`owner`](Self::owner), among the members that are eligible. Use it if some members do not run your program, as
-    /// an operator's agent does not.
+    /// Returns the [`owner`](Self::owner) of a key among the eligible members. Use it if some members, such as an
+    /// operator's agent, do not run your program.
     #[must_use]
     pub fn owner_where(
         &self,
@@ -129,16 +130,18 @@ impl Membership {
         eligible.max_by_key(|member| mix(member.hash.wrapping_add(key))).map(|member| &member.node_id)
     }
 
-    /// Whether this node is to do a job: it is the job's [`owner`](Self::owner), and it is [synced](crate::Cluster::is_synced).
+    /// Returns whether this node should do a job. It should if it is the job's [`owner`](Self::owner) and is
+    /// [synced](crate::Cluster::is_synced).
     ///
-    /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped or was handed over. With
-    /// `enabled = false`, every job is this node's. Like `owner`, this is no lock.
+    /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped or was handed over.
+    /// With `enabled = false`, every job is this node's. Like `owner`, this is not a lock.
     #[must_use]
     pub fn is_mine(&self, job: impl AsRef<[u8]>) -> bool {
         self.is_mine_where(job, |_| true)
     }
 
-    /// Like [`is_mine`](Self::is_mine), by [`owner_where`](Self::owner_where).
+    /// Returns whether this node should do a job, as [`is_mine`](Self::is_mine) does, but chooses the owner with
+    /// [`owner_where`](Self::owner_where).
     #[must_use]
     pub fn is_mine_where(&self, job: impl AsRef<[u8]>, is_eligible: impl FnMut(&LiveMember) -> bool) -> bool {
         match &self.jobs {
@@ -148,8 +151,8 @@ impl Membership {
         }
     }
 
-    /// Waits until the members or this node's jobs have changed since this snapshot, and returns the latest one. Returns `None`
-    /// once the last handle of the cluster is dropped. Can be awaited on any executor.
+    /// Waits until the members or this node's jobs have changed since this snapshot, and returns the latest one.
+    /// Returns `None` once the last handle of the cluster is dropped. The future can be awaited on any executor.
     pub async fn changed(&self) -> Option<Self> {
         let mut latest = self.latest.clone();
         latest.changed().await.ok()?;

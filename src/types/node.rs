@@ -34,7 +34,7 @@ impl NodeId {
     /// Checks `id` and wraps it.
     ///
     /// # Errors
-    /// [`Error::InvalidNodeId`] names the first fault.
+    /// Returns [`Error::InvalidNodeId`] with the first rule that the id breaks.
     ///
     /// # Examples
     /// ```
@@ -63,7 +63,7 @@ impl NodeId {
         Self::of_checked(uuid::Uuid::new_v4().to_string().into())
     }
 
-    /// The name as text.
+    /// Returns the name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
@@ -182,7 +182,7 @@ pub enum NodeStatus {
 }
 
 impl NodeStatus {
-    /// `"alive"`, `"suspect"`, `"dead"` or `"left"`.
+    /// Returns `"alive"`, `"suspect"`, `"dead"` or `"left"`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -225,12 +225,12 @@ pub struct LastProbe {
     pub at: SystemTime,
 }
 
-/// Whether a node sees its cluster: see [`Cluster::view`](crate::Cluster::view).
+/// Whether a node sees its cluster. See [`Cluster::view`](crate::Cluster::view).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ClusterView {
-    /// At least half of the members not known to have gone are reachable.
+    /// At least half of the members are reachable. Members that are known to have gone do not count.
     #[default]
     Connected,
     /// This node lost most members at once at the given time, and considers itself isolated. It keeps their state, and
@@ -248,7 +248,8 @@ pub struct NodeInfo {
     pub address: SocketAddr,
     /// The incarnation within this epoch, raised by refutations and metadata changes.
     pub incarnation: u64,
-    /// Identifies the member's current run: the wall clock at its start, in milliseconds since 1970.
+    /// The number that identifies the member's current run. It comes from the wall clock at the start, in milliseconds
+    /// since 1970.
     pub epoch: u64,
     /// Its status.
     pub status: NodeStatus,
@@ -257,7 +258,7 @@ pub struct NodeInfo {
     /// The time when this node last received anything from it. That may be long ago in a large cluster, where only
     /// [some members](crate::Config::kept_connections) are connected.
     pub last_seen: SystemTime,
-    /// This node's last probe of it; `None` before the first, and for this node itself.
+    /// This node's last probe of it. It is `None` before the first probe, and for this node itself.
     #[serde(default)]
     pub last_probe: Option<LastProbe>,
     /// The member through which this node reaches it, if there is no direct path. Records and their confirmations take
@@ -279,7 +280,8 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Whole days from `now` until its certificate expires: 0 on the last day, negative afterwards.
+    /// Returns the number of whole days from `now` until the member's certificate expires. It is 0 on the last day, and
+    /// negative afterwards.
     ///
     /// # Examples
     /// ```
@@ -294,7 +296,7 @@ impl NodeInfo {
         Some(days_left(self.certificate_end?, now))
     }
 
-    /// Whether renewal is overdue at `now`: less than a fifteenth of the lifetime is left, and at most 30 days.
+    /// Returns whether renewal is overdue at `now`: less than a fifteenth of the lifetime is left, and at most 30 days.
     ///
     /// # Examples
     /// ```
@@ -338,7 +340,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// `"stopped"`, `"starting"`, `"running"` or `"stopping"`.
+    /// Returns `"stopped"`, `"starting"`, `"running"` or `"stopping"`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

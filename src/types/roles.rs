@@ -20,8 +20,8 @@ pub enum Roles {
     /// Every member may give orders.
     #[default]
     Off,
-    /// Every member may give orders. The node signs its own, and counts those that `Enforce` would refuse. An operator
-    /// writes those again in its own name.
+    /// Every member may give orders. The node signs its own orders, and counts the orders that `Enforce` would refuse.
+    /// An operator's node writes such orders again in its own name.
     Report,
     /// The node accepts an order only if its signer has the grant, and a report only if the reporter has signed it.
     Enforce,
@@ -60,7 +60,8 @@ pub struct RolesStatus {
     pub roles: Roles,
     /// This node, and each member that has neither left nor been revoked.
     pub members: BTreeMap<NodeId, MemberRole>,
-    /// The reasons why `enforce` would lose orders or reports now, each with its remedy. Empty if there is none.
+    /// The reasons why `enforce` would lose orders or reports now, each with its remedy. The list is empty if there is
+    /// none.
     pub obstacles: Vec<String>,
     /// The latest 1,024 orders that this node has written again in its own name since its start, for review.
     pub adopted: Vec<ReviewedOrder>,
@@ -73,15 +74,15 @@ pub struct RolesStatus {
 #[serde(default)]
 #[non_exhaustive]
 pub struct MemberRole {
-    /// The member is alive or suspect.
+    /// Whether the member is alive or suspect.
     pub is_live: bool,
     /// The grants that its certificate and all intermediates above it have.
     pub grants: Grants,
-    /// Its setting. `None` if it has reported none: roles are off there, or it runs an older version.
+    /// The member's setting, or `None` if it has reported none. Roles are then off there, or it runs an older version.
     pub roles: Option<Roles>,
     /// Its setting `guard-types`.
     pub guard_types: BTreeSet<String>,
-    /// The orders and deletions that it holds without the signature of a certificate in force that has the grant.
+    /// The number of its orders and deletions that are not signed by a valid certificate with the grant.
     pub orphans: u64,
 }
 
@@ -95,7 +96,7 @@ pub struct ReviewedOrder {
     pub key: String,
     /// The node that the record named as its writer.
     pub writer: NodeId,
-    /// The record is a deletion.
+    /// Whether the record is a deletion.
     pub deleted: bool,
     /// The peers that hold it, if this node had refused it.
     pub holders: BTreeSet<NodeId>,

@@ -15,11 +15,11 @@ use crate::{Error, NodeId, wire::limits};
 
 /// A named kind of state, either shared or per-node.
 ///
-/// A *shared* type has one register per key for the whole cluster: the last writer wins, by `(version, source)`. A
-/// *per-node* type has one register per key and node, which only that node writes.
+/// A *shared* type has one record for each key in the whole cluster. The write with the greater version wins, and the
+/// writer's id breaks a tie. A *per-node* type has one record for each key and node, which only that node writes.
 ///
-/// Six names are built in: `health`, `circuit-breaker`, `drain`, `conntrack`, `lb-drain-progress` and `lb-counter`. All
-/// others are free; [`lb::Backends`](crate::lb::Backends) uses `backend`.
+/// The six constants below have a fixed kind. phalanx also uses the names `backend` and `haproxy-stick-table`, and
+/// reserves those that start with `lb-`. Choose other names for your own types.
 ///
 /// # Examples
 /// ```
@@ -43,18 +43,19 @@ enum Name {
 }
 
 impl StateType {
-    /// Backend health, as each node observes it. Per-node; a dead node's observations stop counting.
+    /// Backend health, as each node observes it. The type is per-node, and a dead node's observations stop counting.
     pub const HEALTH: Self = BuiltIn::Health.state_type();
-    /// Circuit breakers. Per-node; a dead node's breakers stop counting.
+    /// Circuit breakers. The type is per-node, and a dead node's breakers stop counting.
     pub const CIRCUIT_BREAKER: Self = BuiltIn::CircuitBreaker.state_type();
-    /// Orders to drain a backend. Shared: an order outlives the node through which it was given.
+    /// Orders to drain a backend. The type is shared, so an order outlives the node through which it was given.
     pub const DRAIN: Self = BuiltIn::Drain.state_type();
-    /// Tracked connections. Per-node; a dead node's connections are kept, to be passed on.
+    /// Tracked connections. The type is per-node, and a dead node's connections are kept, so that other nodes can take
+    /// them over.
     pub const CONNTRACK: Self = BuiltIn::Conntrack.state_type();
 
-    /// Each node's progress with a drain. Per-node; a dead node's progress stops counting.
+    /// Each node's progress with a drain. The type is per-node, and a dead node's progress stops counting.
     pub const DRAIN_PROGRESS: Self = BuiltIn::DrainProgress.state_type();
-    /// Each node's share of cluster-wide counters. Per-node; a dead node's share stops counting.
+    /// Each node's share of cluster-wide counters. The type is per-node, and a dead node's share stops counting.
     pub const COUNTER: Self = BuiltIn::Counter.state_type();
 
     /// The types whose name alone gives their kind. Programs of earlier releases may use the others with either kind.
@@ -67,17 +68,17 @@ impl StateType {
         Self::COUNTER,
     ];
 
-    /// A type with one register per key for the whole cluster.
+    /// Returns a type with one record per key for the whole cluster.
     ///
-    /// A built-in name gives the built-in type, whatever its kind.
+    /// The name of one of the constants gives that constant, even if it is per-node.
     #[must_use]
     pub fn shared(name: impl Into<String>) -> Self {
         Self::with_kind(name.into(), false)
     }
 
-    /// A type with one register per key and node. A node's registers stay when it dies.
+    /// Returns a type with one record per key and node. A node's records stay when it dies.
     ///
-    /// A built-in name gives the built-in type, whatever its kind.
+    /// The name of one of the constants gives that constant, even if it is shared.
     #[must_use]
     pub fn per_node(name: impl Into<String>) -> Self {
         Self::with_kind(name.into(), true)
@@ -90,13 +91,13 @@ impl StateType {
         }
     }
 
-    /// The name.
+    /// Returns the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         self.name.as_str()
     }
 
-    /// Whether each node has a register of its own under a key.
+    /// Returns whether each node has a record of its own under a key.
     #[must_use]
     pub const fn is_per_node(&self) -> bool {
         self.per_node
@@ -215,7 +216,7 @@ impl fmt::Debug for StateType {
     }
 }
 
-/// A key together with its type: the index of a provider's digest.
+/// A key together with its type, as a provider's digest lists it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[expect(
     clippy::exhaustive_structs,
@@ -249,8 +250,9 @@ impl Value {
     /// Encodes `value` as MessagePack with named fields. A `Value` is encoded already, and stays as it is.
     ///
     /// # Errors
-    /// [`Error::Encode`] if `value` cannot be encoded, [`Error::ValueTooLarge`] over 256 KiB,
-    /// [`Error::MalformedValue`] if it nests deeper than 32 levels.
+    /// - [`Error::Encode`] if `value` cannot be encoded.
+    /// - [`Error::ValueTooLarge`] if the result has more than 256 KiB.
+    /// - [`Error::MalformedValue`] if it nests deeper than 32 levels.
     pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
         let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
         let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map();
@@ -300,8 +302,8 @@ impl Value {
     /// Wraps bytes that must be one whole MessagePack value.
     ///
     /// # Errors
-    /// [`Error::ValueTooLarge`] over 256 KiB; [`Error::MalformedValue`] if the bytes are not exactly one
-    /// MessagePack value of at most 32 levels.
+    /// - [`Error::ValueTooLarge`] if there are more than 256 KiB.
+    /// - [`Error::MalformedValue`] if the bytes are not exactly one MessagePack value of at most 32 levels.
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         limits::check_value(&bytes)?;
@@ -324,7 +326,7 @@ impl Value {
     /// `phalanx set` write.
     ///
     /// # Errors
-    /// [`Error::Decode`] if the bytes are not a `T`.
+    /// Returns [`Error::Decode`] if the bytes are not a `T`.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         // Releases up to 0.1.1 wrap a `Value` in a byte string, and their programs decode it as a `Value` again.
         let is_wrapped = || self.byte_string().is_some_and(|inner| limits::check_value(&inner).is_ok());
@@ -358,7 +360,7 @@ impl Value {
         T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable())
     }
 
-    /// The MessagePack bytes.
+    /// Returns the MessagePack bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -398,7 +400,7 @@ pub struct SyncableState {
     pub version: u64,
     /// The node that wrote it.
     pub source_node: NodeId,
-    /// The writer's wall clock. Informational: it never decides a conflict.
+    /// The time of the write, by the writer's wall clock. It never decides a conflict.
     pub timestamp: SystemTime,
     /// Whether the record was removed or has expired. The value is then nil, and the version is that of the removal or
     /// of the expired record. Only providers receive such records.
@@ -442,7 +444,7 @@ impl SyncableState {
     }
 }
 
-/// Options for broadcasting a record. Its fields are final; [`WriteOptions`] can gain more.
+/// An earlier form of [`WriteOptions`], which cannot gain fields.
 ///
 /// # Examples
 /// ```
@@ -454,15 +456,14 @@ impl SyncableState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "users build it")]
 pub struct Options {
-    /// The time to live, or `None` (the default) for no expiry. With zero, the record is sent and expires at once: the
-    /// watchers and providers of the nodes that it reaches see it, but no repair brings it to the others. A node also misses
-    /// it if a push-pull delivers its tombstone first. So give a record that every node must see some time to live.
+    /// The time to live, or `None` for no expiry. See [`WriteOptions::with_ttl`].
     pub ttl: Option<Duration>,
-    /// Sends the record ahead of others, through two relays for each range of nodes. Default: false.
+    /// Whether the record is sent ahead of others. See [`WriteOptions::urgent`].
     pub urgent: bool,
 }
 
-/// Options for [`Cluster::write`](crate::Cluster::write). Unlike [`Options`], it can gain settings.
+/// The options of one write, for [`Map::insert_with`](crate::Map::insert_with) and
+/// [`Cluster::write`](crate::Cluster::write).
 ///
 /// # Examples
 /// ```
@@ -481,18 +482,22 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// The defaults: no expiry, and not urgent.
+    /// Returns the default options, with which a record never expires and is not urgent.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lets the record expire: see [`Options::ttl`].
+    /// Lets the record expire after `ttl`.
+    ///
+    /// With zero, the record is sent and expires at once. The watchers and providers of the nodes that it reaches see
+    /// it, but no repair brings it to the other nodes. A node also misses it if a push-pull delivers its tombstone
+    /// first. So if every node must see a record, give it some time to live.
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.base.ttl = Some(ttl);
         self
     }
 
-    /// Sends the record ahead of others: see [`Options::urgent`].
+    /// Sends the record ahead of others, and through two relays for each range of nodes.
     pub fn urgent(mut self) -> Self {
         self.base.urgent = true;
         self
@@ -526,8 +531,8 @@ pub enum StateChange {
         /// The expired record.
         old: SyncableState,
     },
-    /// The reader was too slow for every change, and got only the newest of some keys. A copy that it keeps is right, so it
-    /// should read on. A reader that starts a new watch instead must clear its copy first.
+    /// The reader was too slow for every change, and got only the newest change of some keys. A copy that it keeps is
+    /// right, so it should read on. A reader that starts a new watch instead must clear its copy first.
     Lagged {
         /// The number of skipped changes.
         missed: u64,
@@ -535,7 +540,7 @@ pub enum StateChange {
 }
 
 impl StateChange {
-    /// The new, removed or expired record.
+    /// Returns the new, removed or expired record.
     #[must_use]
     pub const fn record(&self) -> Option<&SyncableState> {
         match self {
@@ -547,17 +552,18 @@ impl StateChange {
     }
 }
 
-/// The result of [`broadcast_confirmed`](crate::Cluster::broadcast_confirmed).
+/// The result of a confirmed write, such as [`Map::insert_confirmed`](crate::Map::insert_confirmed).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::exhaustive_structs, reason = "an alive node is in one of the two")]
 pub struct Spread {
     /// The alive nodes that confirmed the record, this node included.
     pub reached: std::collections::BTreeSet<NodeId>,
-    /// The alive nodes that did not confirm it in time. Includes this node while it does not know its peers yet.
+    /// The alive nodes that did not confirm it in time. The set includes this node while it does not know its peers
+    /// yet.
     pub missing: std::collections::BTreeSet<NodeId>,
 }
 
-/// The nodes' answers on whether they have a record: see [`holders`](crate::Cluster::holders).
+/// The nodes' answers on whether they have a record. See [`holders`](crate::Cluster::holders).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Holders {
@@ -565,8 +571,8 @@ pub struct Holders {
     pub confirmed: std::collections::BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
     pub lacking: std::collections::BTreeSet<NodeId>,
-    /// The nodes that did not answer, and may have it; older versions never answer no. Includes this node while it does
-    /// not know its peers yet, since it may have the only copy.
+    /// The nodes that did not answer, and may have it. A node of an older version does not answer while it lacks the
+    /// record. The set includes this node while it does not know its peers yet, since it may have the only copy.
     pub silent: std::collections::BTreeSet<NodeId>,
     /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its answer on. Such an
     /// answer is only as trustworthy as that member.

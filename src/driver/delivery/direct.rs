@@ -451,7 +451,7 @@ impl Drop for Reservation {
     }
 }
 
-/// A direct message from another node: see [`Cluster::messages`](crate::Cluster::messages).
+/// A direct message from another node. See [`Cluster::messages`](crate::Cluster::messages).
 ///
 /// Dropping a request without answering it fails the sender's call.
 pub struct DirectMessage {
@@ -462,19 +462,19 @@ pub struct DirectMessage {
 }
 
 impl DirectMessage {
-    /// The sender, as named by the certificate of its connection.
+    /// Returns the sender, as named by the certificate of its connection.
     #[must_use]
     pub fn from(&self) -> &NodeId {
         &self.from
     }
 
-    /// The payload.
+    /// Returns the payload.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Whether the sender asked for an answer and is still waiting.
+    /// Returns whether the sender asked for an answer and is still waiting.
     #[must_use]
     pub fn wants_answer(&self) -> bool {
         self.reply.0.as_ref().is_some_and(|reply| !reply.is_closed())
@@ -534,8 +534,9 @@ impl Drop for Responder {
     }
 }
 
-/// A stream of one channel's messages: see [`Cluster::messages`](crate::Cluster::messages). Dropping it frees the
-/// channel for another reader; queued requests fail with `NoHandler`.
+/// A stream of one channel's messages. See [`Cluster::messages`](crate::Cluster::messages).
+///
+/// Dropping it frees the channel for another reader, and the queued requests fail with `NoHandler`.
 pub struct DirectMessages {
     messages: mpsc::Receiver<DirectMessage>,
     channels: Weak<Channels>,

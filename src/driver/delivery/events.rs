@@ -250,8 +250,9 @@ impl Publishable for ClusterEvent {
     }
 }
 
-/// The registration of a callback or message handler. Dropping it leaves the callback registered for as long as the
-/// cluster or table exists.
+/// The registration of a callback or message handler.
+///
+/// Dropping it leaves the callback registered for as long as the cluster or table exists.
 pub struct Subscription {
     id: u64,
     end: Box<dyn FnOnce() + Send + Sync>,
@@ -325,7 +326,9 @@ impl<T: Publishable> Drop for Listening<T> {
     }
 }
 
-/// A stream of cluster events: see [`Cluster::events`](crate::Cluster::events). Ends when the last handle is dropped.
+/// A stream of cluster events. See [`Cluster::events`](crate::Cluster::events).
+///
+/// The stream ends when the last handle is dropped.
 #[must_use = "streams do nothing unless polled"]
 pub struct EventStream(pub(in crate::driver) Listening<ClusterEvent>);
 

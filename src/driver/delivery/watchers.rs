@@ -123,8 +123,9 @@ impl Watchers {
     }
 }
 
-/// The records of a type, then every change: see [`Cluster::watch`](crate::Cluster::watch). Ends when the
-/// last handle of the cluster is gone.
+/// A stream of a type's records, followed by every change. [`Cluster::watch`](crate::Cluster::watch) returns it.
+///
+/// The stream ends when the last handle of the cluster is dropped.
 #[must_use = "streams do nothing unless polled"]
 pub struct StateStream {
     driver: Weak<Driver>,

@@ -27,7 +27,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// The node that it names; `None` if several nodes share it.
+    /// Returns the node that the certificate names, or `None` if several nodes share it.
     ///
     /// # Examples
     /// See [`Authority::sign_csr_for`](crate::Authority::sign_csr_for).
@@ -36,7 +36,7 @@ impl Certificate {
         self.leaf.name.node.as_ref()
     }
 
-    /// Its serial number in hexadecimal, without leading zeros.
+    /// Returns the serial number in hexadecimal, without leading zeros.
     ///
     /// # Examples
     /// See [`Authority::renew_certificate`](crate::Authority::renew_certificate).
@@ -45,7 +45,7 @@ impl Certificate {
         &self.leaf.serial
     }
 
-    /// The end of its validity.
+    /// Returns the end of the certificate's validity.
     ///
     /// # Examples
     /// ```
@@ -60,7 +60,7 @@ impl Certificate {
         self.leaf.not_after
     }
 
-    /// The certificate in PEM.
+    /// Returns the certificate in PEM.
     ///
     /// # Examples
     /// ```
@@ -79,7 +79,7 @@ impl Certificate {
     /// [`Identity::write_to`](crate::Identity::write_to) does. No key is written: `key` of the result is where the node's key belongs.
     ///
     /// # Errors
-    /// Fails like that function.
+    /// Fails like [`Identity::write_to`](crate::Identity::write_to).
     ///
     /// # Examples
     /// See [`SigningRequest`](crate::SigningRequest).

@@ -17,12 +17,12 @@ use crate::{
     },
 };
 
-/// Grants.
+/// # Grants
 impl Authority {
-    /// Like [`Authority::issue`], with grants in the certificate. Renewals keep them.
+    /// Issues an identity as [`Authority::issue`] does, with grants in the certificate. Renewals keep them.
     ///
     /// # Errors
-    /// Fails like that function, and if there are more than 32 grants.
+    /// Fails like [`Authority::issue`], and if there are more than 32 grants.
     ///
     /// # Examples
     /// ```
@@ -56,10 +56,11 @@ impl Authority {
         self.ledger().grant_next(node.clone(), grants.clone());
     }
 
-    /// The nodes and groups that can be operators now, by a valid certificate or by a token and a valid issuer. The
-    /// authority knows neither which nodes run nor which tokens were used.
+    /// Returns the nodes and groups that can be operators now, by a valid certificate or by a token and a valid issuer.
+    /// The authority knows neither which nodes run nor which tokens were used.
     ///
-    /// Check this between a revocation and [`write_to`](Self::write_to): another operator must adopt a revoked one's orders.
+    /// Check this between a revocation and [`write_to`](Self::write_to), because another operator must remain to adopt
+    /// the orders of a revoked one.
     ///
     /// # Examples
     /// See [`Authority::issue_granted`].

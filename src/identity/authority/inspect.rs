@@ -71,7 +71,7 @@ pub enum Inspected {
 pub struct InspectedCertificate {
     /// The URI that identifies its owner, if any.
     pub name: Option<String>,
-    /// The subject. Those of tokens, issuers and enrolled nodes have their terms.
+    /// The subject. For a token, an issuer or an enrolled node, it includes the terms of enrolment.
     pub subject: String,
     /// The issuer's name.
     pub issuer: String,
@@ -148,10 +148,11 @@ pub struct InspectedKey {
 }
 
 impl Inspected {
-    /// Reads a PEM file and describes each block. Of a [`Token`] it describes the certificate.
+    /// Reads a PEM file and describes each block. For a [`Token`], it describes the certificate.
     ///
     /// # Errors
-    /// [`Error::File`] if it cannot be read; [`Error::Identity`] if it is not PEM, is damaged, or has no such block.
+    /// - [`Error::File`] if the file cannot be read.
+    /// - [`Error::Identity`] if it is not PEM, is damaged, or has no such block.
     ///
     /// # Examples
     /// See [`Inspected`].

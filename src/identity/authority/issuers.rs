@@ -28,13 +28,14 @@ use crate::{
     util::{clock, cold::ColdSort as _, shown},
 };
 
-/// Issuers.
+/// # Issuers
 impl Authority {
-    /// Signs a root with `pathlen:0` again, with the same key and name, so that it can have issuers. Returns whether
-    /// that was needed. Existing certificates stay valid. Give [`Authority::ca_pem`] to every node before any enrols.
+    /// Lets the root have issuers. A root with `pathlen:0` is signed again for that, with the same key and name.
+    /// Returns whether that was needed. Existing certificates stay valid. Give [`Authority::ca_pem`] to every node
+    /// before any host enrols.
     ///
     /// # Errors
-    /// [`Error::Identity`] if another program made the root, and its name or extensions cannot be copied.
+    /// Returns [`Error::Identity`] if another program made the root, and its name or extensions cannot be copied.
     ///
     /// # Examples
     /// ```
@@ -59,8 +60,8 @@ impl Authority {
     /// `address` is the `HOST:PORT` at which they reach it over UDP.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the name or the address is invalid, the root has expired, or it
-    /// [allows no issuers](Authority::allow_issuers).
+    /// Returns [`Error::Identity`] if the name or the address is invalid, the root has expired, or it [allows no
+    /// issuers](Authority::allow_issuers).
     ///
     /// # Examples
     /// See [`Token`].
@@ -68,11 +69,11 @@ impl Authority {
         self.create_issuer_granted(name, address, validity, &Grants::default())
     }
 
-    /// Like [`Authority::create_issuer`], for an issuer that can enrol and renew nodes with those grants. Its key can give
-    /// them to anybody until the issuer is revoked, even after it has expired.
+    /// Makes an issuer that can enrol and renew nodes with these grants. Its key can give them to anybody until the
+    /// issuer is revoked, even after it has expired.
     ///
     /// # Errors
-    /// Fails like that function, and if there are more than 32 grants.
+    /// Fails like [`Authority::create_issuer`], and if there are more than 32 grants.
     ///
     /// # Examples
     /// ```
@@ -121,7 +122,7 @@ impl Authority {
         Ok(issuer)
     }
 
-    /// The issuers on record, by name and then by age.
+    /// Returns the issuers on record, sorted by name and then by age.
     ///
     /// # Examples
     /// See [`Token`].
@@ -143,7 +144,7 @@ impl Authority {
     /// that, stop it and let its nodes renew elsewhere first.
     ///
     /// # Errors
-    /// [`Error::Identity`] if it is not on record.
+    /// Returns [`Error::Identity`] if the issuer is not on record.
     ///
     /// # Examples
     /// ```
@@ -159,11 +160,11 @@ impl Authority {
         Ok(())
     }
 
-    /// Like [`Authority::write_crl`], and adds the empty list of each valid issuer. Nodes with `tls.crl-required` need
-    /// those to admit enrolled nodes.
+    /// Writes the revocation list as [`Authority::write_crl`] does, and adds the empty list of each valid issuer. Nodes
+    /// with `tls.crl-required` need those to admit enrolled nodes.
     ///
     /// # Errors
-    /// Fails like that function.
+    /// Fails like [`Authority::write_crl`].
     ///
     /// # Examples
     /// ```
@@ -191,13 +192,13 @@ impl Issuer {
     }
 }
 
-/// Tokens.
+/// # Tokens
 impl Authority {
     /// Makes a token, with which a host gets its first certificate from an issuer.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the terms are invalid, or no valid issuer on record has the grants. Like
-    /// [`Authority::issue`], it refuses to demote a node or a group.
+    /// Returns [`Error::Identity`] if the terms are invalid, or no valid issuer on record has the grants. Like
+    /// [`Authority::issue`], it refuses to give a node or a group fewer grants than it has.
     ///
     /// # Examples
     /// See [`Token`].
@@ -267,7 +268,7 @@ impl Authority {
         }
     }
 
-    /// The tokens on record, oldest first. The authority does not know which were used.
+    /// Returns the tokens on record, oldest first. The authority does not know which were used.
     ///
     /// # Examples
     /// See [`Token`].
@@ -288,7 +289,7 @@ impl Authority {
     /// Revokes a token by its serial number, so that it enrols nobody. The nodes that it has enrolled stay.
     ///
     /// # Errors
-    /// [`Error::Identity`] if it is not on record.
+    /// Returns [`Error::Identity`] if the token is not on record.
     ///
     /// # Examples
     /// See [`Token`].
@@ -297,10 +298,10 @@ impl Authority {
         Ok(())
     }
 
-    /// Like [`Authority::revoke_token`], and also revokes every node that the token has enrolled.
+    /// Revokes a token, and every node that the token has enrolled.
     ///
     /// # Errors
-    /// Fails like that function.
+    /// Fails like [`Authority::revoke_token`].
     ///
     /// # Examples
     /// ```
@@ -318,13 +319,14 @@ impl Authority {
     }
 
     /// Revokes every certificate that issuers have made or will make for an id, from the tokens that exist now. A new
-    /// token for the id works. Unlike [`Authority::revoke_node`], this needs no record, and so notices no misspelt id.
+    /// token for the id works. Unlike [`Authority::revoke_node`], this needs no record, and so it cannot detect a
+    /// misspelt id.
     ///
-    /// A group's token still enrols a new key, which gets a new id. The revoked host refrains from that, but a thief of its
-    /// token does not: see [`Authority::revoke_token`].
+    /// A group's token can still enrol a new key, which gets a new id. The revoked host does not do that by itself, but
+    /// somebody who has stolen the token can. [`Authority::revoke_token`] prevents it.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the list cannot be signed.
+    /// Returns [`Error::Identity`] if the list cannot be signed.
     ///
     /// # Examples
     /// ```

@@ -26,15 +26,16 @@ use crate::{
     util::clock,
 };
 
-/// Issuing.
+/// # Issuing
 impl Authority {
     /// Issues an identity for about 90 days: a new key, a certificate, the trust roots and revocation lists.
     ///
     /// The lifetime is randomly up to a tenth shorter, so that a fleet issued together does not expire together.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the authority itself has expired, or the system has no randomness. It also refuses to demote
-    /// a node: first [revoke](Authority::revoke_node) earlier certificates and tokens that have more [`Grants`].
+    /// Returns [`Error::Identity`] if the authority itself has expired, or the system has no randomness. It also
+    /// refuses to give a node fewer grants than it has. To do that, first [revoke](Authority::revoke_node) earlier
+    /// certificates and tokens that have more [`Grants`].
     ///
     /// # Examples
     /// See [`Authority`].
@@ -42,7 +43,7 @@ impl Authority {
         self.issue_named(Some(node.clone()), self.validity(LIFE_DAYS)?)
     }
 
-    /// Issues an identity for the given period, capped at the authority's own expiry: see [`Identity::not_after`].
+    /// Issues an identity for the given period, capped at the authority's own expiry. See [`Identity::not_after`].
     ///
     /// # Errors
     /// Fails like [`Authority::issue`], and if the period ends before it begins, begins after the authority expires, or
@@ -66,7 +67,7 @@ impl Authority {
     /// Issue a certificate before dropping the authority: [`write_to`](Self::write_to) does not store a pending pin.
     ///
     /// # Errors
-    /// [`Error::Identity`] unless the zone has 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
+    /// Returns [`Error::Identity`] unless the zone has 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
     ///
     /// # Examples
     /// ```
@@ -86,8 +87,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Issues an identity that several nodes may share, for about 90 days, where `tls.shared-certificate` is
-    /// on. Such nodes cannot be authenticated or revoked individually.
+    /// Issues an identity that several nodes may share if `tls.shared-certificate` is on. It is valid for about 90
+    /// days. Such nodes cannot be authenticated or revoked individually.
     ///
     /// # Errors
     /// Fails like [`Authority::issue`].
@@ -117,7 +118,8 @@ impl Authority {
         self.sign_csr_for(csr_pem, node, self.validity(LIFE_DAYS)?)
     }
 
-    /// Like [`Authority::sign_csr`], for the given period. A renewal is extended as in [`Authority::renew_for`].
+    /// Certifies a request as [`Authority::sign_csr`] does, for the given period. A renewal is extended as in
+    /// [`Authority::renew_for`].
     ///
     /// # Errors
     /// Fails like [`Authority::sign_csr`] and [`Authority::issue_for`].
@@ -140,10 +142,10 @@ impl Authority {
         self.sign_request(csr_pem, "signing request", node, validity)
     }
 
-    /// Like [`Authority::sign_csr_for`], reading the request from a file.
+    /// Reads a request from a file, and certifies it as [`Authority::sign_csr_for`] does.
     ///
     /// # Errors
-    /// Fails like that function, and with [`Error::File`] if the file cannot be read.
+    /// Fails like [`Authority::sign_csr_for`], and with [`Error::File`] if the file cannot be read.
     ///
     /// # Examples
     /// ```
@@ -179,10 +181,10 @@ impl Authority {
         self.certify(&key, &name, validity, &grants)
     }
 
-    /// A period of `days` from now, randomly up to a tenth shorter and capped at the authority's own expiry.
+    /// Returns a period of `days` from now, randomly up to a tenth shorter and capped at the authority's own expiry.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the authority itself has expired.
+    /// Returns [`Error::Identity`] if the authority itself has expired.
     ///
     /// # Examples
     /// ```

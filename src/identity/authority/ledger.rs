@@ -33,7 +33,7 @@ pub(super) const TOKENS: &str = "tokens";
 pub struct Issued {
     /// The serial number in hexadecimal, without leading zeros.
     pub serial: String,
-    /// The node; `None` for a certificate that several nodes share.
+    /// The node, or `None` for a certificate that several nodes share.
     pub node_id: Option<NodeId>,
     /// The zone that it pins ([`Authority::pin_zone`](crate::Authority::pin_zone)), if any.
     pub zone: Option<String>,
@@ -66,7 +66,7 @@ pub enum Standing {
 }
 
 impl Standing {
-    /// `"valid"`, `"expired"`, `"revoked"` or `"dropped"`.
+    /// Returns `"valid"`, `"expired"`, `"revoked"` or `"dropped"`.
     ///
     /// # Examples
     /// ```

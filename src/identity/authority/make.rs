@@ -42,14 +42,14 @@ const JITTER_PART: u32 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Validity {
-    /// The first moment.
+    /// The first moment at which the certificate is valid.
     pub not_before: SystemTime,
-    /// The last moment.
+    /// The last moment at which the certificate is valid.
     pub not_after: SystemTime,
 }
 
 impl Validity {
-    /// A period that ends `days` from now. It starts five minutes ago, for hosts whose clocks run behind.
+    /// Returns a period that ends `days` from now. It starts five minutes ago, for hosts whose clocks run behind.
     ///
     /// # Examples
     /// ```
@@ -65,7 +65,7 @@ impl Validity {
         Self { not_before: now - BACKDATED, not_after: now + DAY * days.min(DAYS_MAX) }
     }
 
-    /// A period between two moments.
+    /// Returns a period between two moments.
     ///
     /// # Examples
     /// ```

@@ -47,7 +47,7 @@ use crate::{
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
 
-/// A private certificate authority: makes the identities of one cluster's nodes, renews and revokes them.
+/// A private certificate authority, which issues, renews and revokes the identities of one cluster's nodes.
 ///
 /// Needs the feature `authority`.
 ///
@@ -81,12 +81,12 @@ pub struct Authority {
     issued: Mutex<IssueLedger>,
 }
 
-/// Creation.
+/// # Creation
 impl Authority {
     /// Creates an authority for a cluster: a key, a ten-year root certificate and an empty revocation list.
     ///
     /// # Errors
-    /// [`Error::InvalidClusterName`] unless the name has 1 to 255 characters of `a-z 0-9 . _ -`.
+    /// Returns [`Error::InvalidClusterName`] unless the name has 1 to 255 characters of `a-z 0-9 . _ -`.
     ///
     /// # Examples
     /// ```
@@ -100,7 +100,7 @@ impl Authority {
         Ok(Self { cluster, current, previous: None, dropped: Vec::new(), issued: Mutex::default() })
     }
 
-    /// The name of the authority's cluster.
+    /// Returns the name of the authority's cluster.
     ///
     /// # Examples
     /// ```
@@ -112,7 +112,7 @@ impl Authority {
         &self.cluster
     }
 
-    /// The root certificate in PEM, for `tls.ca`. During a rotation it has both roots, the new one first.
+    /// Returns the root certificate in PEM, for `tls.ca`. During a rotation it has both roots, the new one first.
     ///
     /// # Examples
     /// ```
@@ -125,7 +125,7 @@ impl Authority {
         certificates_pem(self.roots().map(|root| &root.certificate))
     }
 
-    /// The expiry of the issuing root. Begin a rotation well before it.
+    /// Returns the expiry of the issuing root. Begin a rotation well before it.
     ///
     /// # Examples
     /// ```
@@ -149,9 +149,9 @@ impl Authority {
     }
 }
 
-/// The record of issued certificates.
+/// # Issued certificates
 impl Authority {
-    /// All certificates on record, sorted by node and then by age.
+    /// Returns all certificates on record, sorted by node and then by age.
     ///
     /// # Examples
     /// ```

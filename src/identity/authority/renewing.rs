@@ -13,10 +13,10 @@ use crate::{
     identity::{file::fault, x509},
 };
 
-/// Renewing, from the record of what was issued.
+/// # Renewing
 impl Authority {
-    /// Issues a new identity to a node that has one: a new key, a new serial number, for about 90 days. The
-    /// old certificate stays valid until it expires. The new one has the same grants.
+    /// Issues a new identity to a node that has one. It has a new key and a new serial number, and is valid for about
+    /// 90 days. The old certificate stays valid until it expires. The new one has the same grants.
     ///
     /// # Errors
     /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the node has no certificate on record or its
@@ -28,8 +28,8 @@ impl Authority {
         self.renew_for(node, self.validity(LIFE_DAYS)?)
     }
 
-    /// Like [`Authority::renew`], for the given period. The period is extended if it would end before the node's
-    /// current certificate, which stays valid until then anyway.
+    /// Renews an identity as [`Authority::renew`] does, for the given period. The period is extended if it would end
+    /// before the node's current certificate, which stays valid until then anyway.
     ///
     /// # Errors
     /// Fails like [`Authority::renew`] and [`Authority::issue_for`].
@@ -49,10 +49,11 @@ impl Authority {
         self.issue_with(&self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
     }
 
-    /// Like [`Authority::renew_for`], but keeps the node's key. Prefer a new key where it can be replaced.
+    /// Renews a certificate as [`Authority::renew_for`] does, but keeps the node's key. Prefer a new key where it can
+    /// be replaced.
     ///
     /// # Errors
-    /// Fails like that function.
+    /// Fails like [`Authority::renew_for`].
     ///
     /// # Examples
     /// ```

@@ -63,7 +63,7 @@ impl SigningRequest {
     /// Generates a P-256 key and a request for it. The node's id in the request is informational.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the system has no randomness.
+    /// Returns [`Error::Identity`] if the system has no randomness.
     ///
     /// # Examples
     /// See [`SigningRequest`].
@@ -74,7 +74,7 @@ impl SigningRequest {
     /// Makes a request for a key that the node has already.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::Identity`], as for the key of [`Identity::from_pem_files`].
+    /// Returns [`Error::File`] or [`Error::Identity`], as for the key of [`Identity::from_pem_files`].
     ///
     /// [`Identity::from_pem_files`]: crate::Identity::from_pem_files
     ///
@@ -98,7 +98,7 @@ impl SigningRequest {
         Ok(Self { key, is_new, der: request.der().to_vec() })
     }
 
-    /// The request in PEM.
+    /// Returns the request in PEM.
     ///
     /// # Examples
     /// See [`SigningRequest::with_key_file`].
@@ -111,8 +111,8 @@ impl SigningRequest {
     /// the owner may read.
     ///
     /// # Errors
-    /// [`Error::File`] if the directory cannot be written, [`Error::Identity`] if there is a `key.pem` in it
-    /// already: a running node may be using that. Nothing was written then.
+    /// - [`Error::File`] if the directory cannot be written.
+    /// - [`Error::Identity`] if it has a `key.pem` already, which a running node may be using. Nothing was written then.
     ///
     /// # Examples
     /// See [`SigningRequest`].

@@ -18,7 +18,7 @@ use crate::{
     util::shown,
 };
 
-/// Revoking.
+/// # Revoking
 impl Authority {
     /// Revokes an identity: its certificate is on the authority's list from now on. Peers refuse it once they
     /// have that list ([`Authority::crl_pem`], [`Identity::with_crl_pem`]). To revoke twice changes nothing.
@@ -27,7 +27,7 @@ impl Authority {
     /// supersedes the old one.
     ///
     /// # Errors
-    /// [`Error::Identity`] if another authority issued the identity. Nothing was revoked then.
+    /// Returns [`Error::Identity`] if another authority issued the identity. Nothing was revoked then.
     ///
     /// # Examples
     /// See [`Identity::with_crl_pem`].
@@ -56,10 +56,10 @@ impl Authority {
         self.revoke_first(pem, "certificate")
     }
 
-    /// Like [`Authority::revoke_certificate`], reading the certificate from a file.
+    /// Reads a certificate from a file, and revokes it as [`Authority::revoke_certificate`] does.
     ///
     /// # Errors
-    /// Fails like that function, and with [`Error::File`] if the file cannot be read.
+    /// Fails like [`Authority::revoke_certificate`], and with [`Error::File`] if the file cannot be read.
     ///
     /// # Examples
     /// ```
@@ -110,7 +110,8 @@ impl Authority {
     /// Expired certificates are revoked too if they have a grant, because their keys can backdate orders.
     ///
     /// # Errors
-    /// [`Error::Identity`] if neither a certificate nor a token for the node is on record. Nothing was revoked then.
+    /// Returns [`Error::Identity`] if neither a certificate nor a token for the node is on record. Nothing was revoked
+    /// then.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -137,7 +138,7 @@ impl Authority {
     /// Revokes a certificate on record by its hexadecimal serial number: `4f0a`, `0x4F0A` or `4F:0A`.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the number is malformed or not on record. Nothing was revoked then.
+    /// Returns [`Error::Identity`] if the number is malformed or not on record. Nothing was revoked then.
     ///
     /// # Examples
     /// ```
@@ -175,7 +176,7 @@ impl Authority {
     /// lists. phalanx itself accepts a list of any age.
     ///
     /// # Errors
-    /// [`Error::Identity`] if it cannot be signed.
+    /// Returns [`Error::Identity`] if a list cannot be signed.
     ///
     /// # Examples
     /// ```
@@ -191,7 +192,7 @@ impl Authority {
         Ok(self.crl_pem())
     }
 
-    /// The current revocation list in PEM; during a rotation, one list for each root.
+    /// Returns the current revocation list in PEM. During a rotation, the text has one list for each root.
     ///
     /// # Examples
     /// ```

@@ -45,7 +45,7 @@ pub struct Rotation {
 pub struct Waiting {
     /// The serial number in hexadecimal.
     pub serial: String,
-    /// The node; `None` for a certificate that several nodes share.
+    /// The node, or `None` for a certificate that several nodes share.
     pub node_id: Option<NodeId>,
     /// The end of its validity.
     pub not_after: SystemTime,
@@ -57,7 +57,7 @@ pub struct Waiting {
     pub issuer: Option<String>,
 }
 
-/// Certificates that nodes were seen with: the evidence that they have moved to a new root.
+/// The certificates that nodes were seen to use, which prove that they have moved to a new root.
 ///
 /// Needs the feature `authority`.
 ///
@@ -86,7 +86,7 @@ impl Shown {
     /// Adds the certificates of a PEM text, except CA certificates.
     ///
     /// # Errors
-    /// [`Error::Identity`] if it holds no certificate, or one that cannot be read.
+    /// Returns [`Error::Identity`] if the text holds no certificate, or one that cannot be read.
     ///
     /// # Examples
     /// ```
@@ -114,7 +114,7 @@ impl Shown {
     /// Adds a certificate in DER, as a node shows it in a handshake.
     ///
     /// # Errors
-    /// [`Error::Identity`] if it cannot be read.
+    /// Returns [`Error::Identity`] if the certificate cannot be read.
     ///
     /// # Examples
     /// ```
@@ -128,7 +128,7 @@ impl Shown {
     /// any. Symbolic links and an authority's own records are skipped.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::Identity`] if one cannot be read.
+    /// Returns [`Error::File`] or [`Error::Identity`] if a file cannot be read.
     ///
     /// # Examples
     /// See [`Shown`].
@@ -158,7 +158,7 @@ impl Shown {
         Ok(())
     }
 
-    /// How many certificates were added.
+    /// Returns how many certificates were added.
     ///
     /// # Examples
     /// ```
@@ -169,7 +169,7 @@ impl Shown {
         self.0.len()
     }
 
-    /// Whether none was added.
+    /// Returns whether no certificate was added.
     ///
     /// # Examples
     /// ```
@@ -186,8 +186,9 @@ fn holds_certificate(path: &Path) -> Result<bool, Error> {
     Ok(pem::may_hold_certificate(&file::read(path, "certificate", file::CRL_LEN_MAX)?))
 }
 
+/// # Replacing the root
 impl Authority {
-    /// Makes a second root and issues under it from now on; the old one stays trusted. From here:
+    /// Makes a second root and issues under it from now on. The old root stays trusted. Continue with these steps:
     ///
     /// 1. Write the authority, and give every node its [`Authority::ca_pem`], which now has both roots. A
     ///    node that has not got it would refuse the new certificates.
@@ -195,7 +196,7 @@ impl Authority {
     /// 3. [`Authority::finish_rotation`], and give every node the CA file with the new root alone.
     ///
     /// # Errors
-    /// [`Error::Identity`] if a rotation is under way already.
+    /// Returns [`Error::Identity`] if a rotation is under way already.
     ///
     /// # Examples
     /// ```
@@ -219,8 +220,10 @@ impl Authority {
         Ok(())
     }
 
-    /// The rotation in progress, if any. It waits for each valid certificate of the old root that is in `shown`, or is
-    /// on record for a node that `shown` does not prove to have moved to the new root.
+    /// Returns the rotation in progress, if any.
+    ///
+    /// The rotation waits for each valid certificate of the old root that is in `shown`. It also waits for each such
+    /// certificate on record, until `shown` proves that its node has moved to the new root.
     ///
     /// A shared certificate is awaited until it is revoked or expires, since any node may still use it.
     ///
@@ -288,9 +291,9 @@ impl Authority {
     /// alone.
     ///
     /// # Errors
-    /// [`Error::Identity`] if no rotation is under way, or if it still waits for something
-    /// ([`Authority::rotation`]): a node that shows a certificate of the old root would be cut off. Nothing
-    /// was changed then.
+    /// Returns [`Error::Identity`] if no rotation is under way, or if it still waits for something
+    /// ([`Authority::rotation`]): a node that shows a certificate of the old root would be cut off. Nothing was changed
+    /// then.
     ///
     /// # Examples
     /// See [`Shown`].

@@ -36,13 +36,15 @@ const NEXT_KEY: &str = "next.key";
 const LISTS: &str = "crl.pem";
 const LOCK: &str = ".lock";
 
+/// # Loading and saving
 impl Authority {
     /// Loads an authority written by [`Authority::write_to`]: `ca.pem`, `ca.key`, `crl.pem`, `issued/`, and during a
     /// rotation `next.key`.
     ///
     /// # Errors
-    /// [`Error::File`] if a file cannot be read; [`Error::Identity`] if one is invalid, the files do not match,
-    /// other users may read the key, or `ca.format` names a later format.
+    /// - [`Error::File`] if a file cannot be read.
+    /// - [`Error::Identity`] if a file is invalid, the files do not match, other users may read the key, or `ca.format`
+    ///   names a later format.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -85,9 +87,9 @@ impl Authority {
     /// Each file is replaced atomically: a concurrent reader or a crash sees the old authority or the new one.
     ///
     /// # Errors
-    /// [`Error::File`] if the directory cannot be written; [`Error::Identity`] if it holds another authority,
-    /// a newer revocation list or a newer rotation of this one, or if another process is writing there.
-    /// Nothing was written then.
+    /// - [`Error::File`] if the directory cannot be written.
+    /// - [`Error::Identity`] if another process is writing there, or if the directory holds another authority, or a
+    ///   newer revocation list or rotation of this one. Nothing was written then.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -125,11 +127,11 @@ impl Authority {
         Ok(())
     }
 
-    /// Writes [`Authority::crl_pem`] to a file atomically, for the nodes' `tls.crl`. Write the
-    /// authority first: nodes must not see a list that it could forget.
+    /// Writes [`Authority::crl_pem`] to a file atomically, for the nodes' `tls.crl`. Write the authority first.
+    /// Otherwise a crash could make it lose a revocation that the nodes have seen.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::Identity`] if its directory cannot be written.
+    /// Returns [`Error::File`] or [`Error::Identity`] if its directory cannot be written.
     ///
     /// # Examples
     /// ```

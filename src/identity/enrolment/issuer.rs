@@ -43,9 +43,11 @@ const GRACE: Duration = DAY.saturating_mul(30);
 /// An issuer's end is announced for this long: 30 days to replace it, and 30 in which its nodes renew at the successor.
 const NOTICE: Duration = DAY.saturating_mul(60);
 
-/// An intermediate authority, with which a running node enrols and renews others: see
-/// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer). [`Authority::create_issuer`](crate::Authority::create_issuer)
-/// makes one. Whoever has its key can be any node, until the issuer is revoked.
+/// An intermediate authority, with which a running node enrols other nodes and renews their certificates.
+///
+/// [`Authority::create_issuer`](crate::Authority::create_issuer) makes one, and
+/// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer) runs it. Anyone with its key can impersonate any node, until
+/// the issuer is revoked.
 ///
 /// Needs the feature `authority`.
 ///
@@ -72,13 +74,13 @@ pub struct Issuer {
     pub(super) grace: Duration,
 }
 
-/// The public facts of an issuer.
+/// The public details of an issuer.
 ///
 /// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IssuerInfo {
-    /// Its name, which its yearly successors may share.
+    /// The issuer's name. An issuer that replaces it may have the same name.
     pub name: String,
     /// The cluster's name.
     pub cluster: String,
@@ -88,8 +90,8 @@ pub struct IssuerInfo {
     pub address: String,
     /// The end of its validity, and of every certificate that it signs.
     pub not_after: SystemTime,
-    /// The status by [`Authority::issuers`](crate::Authority::issuers). Only the authority knows it; elsewhere it is
-    /// `Valid`.
+    /// The status, as [`Authority::issuers`](crate::Authority::issuers) reports it. Only the authority knows the
+    /// status, so other calls always report `Valid`.
     pub standing: Standing,
     /// Whether the root that signed it is the one that a rotation is about to drop.
     pub under_old_root: bool,
@@ -98,7 +100,7 @@ pub struct IssuerInfo {
 }
 
 impl IssuerInfo {
-    /// The warning, with its cure, if the issuer ends within 60 days of `now`.
+    /// Returns a warning that says what to do, if the issuer expires within 60 days of `now`.
     ///
     /// # Examples
     /// ```
@@ -186,8 +188,8 @@ impl Issuer {
     /// Reads the files that [`write_to`](Self::write_to) wrote.
     ///
     /// # Errors
-    /// [`Error::File`] if one cannot be read; [`Error::Identity`] if one is invalid, they do not match, or others may read
-    /// the key.
+    /// - [`Error::File`] if a file cannot be read.
+    /// - [`Error::Identity`] if a file is invalid, the files do not match, or others may read the key.
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
         let what = named("issuer", cert);
@@ -198,7 +200,7 @@ impl Issuer {
     /// Writes `issuer.pem`, and `issuer.key`, which only the owner may read, into `dir`.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::Identity`] if the directory cannot be written.
+    /// Returns [`Error::File`] or [`Error::Identity`] if the directory cannot be written.
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let key = Draft { name: "issuer.key", bytes: self.signer.key().serialize_pem().into(), secret: true };
         let cert =
@@ -207,10 +209,11 @@ impl Issuer {
     }
 
     /// Sets how long its certificates last. Default: 30 days. Nodes renew between half and two thirds of that, so
-    /// issuers may be down for the last third. A shorter time shuts a revoked node out of older versions sooner.
+    /// issuers may be down for the last third. With a shorter time, peers that run older versions refuse a revoked node
+    /// sooner.
     ///
     /// # Errors
-    /// [`Error::Identity`] if it is under six seconds.
+    /// Returns [`Error::Identity`] if the lifetime is under six seconds.
     pub fn with_lifetime(self, lifetime: Duration) -> Result<Self, Error> {
         if lifetime < LIFETIME_MIN {
             return Err(fault(
@@ -222,20 +225,21 @@ impl Issuer {
         Ok(Self { lifetime, ..self })
     }
 
-    /// Sets how long after its expiry a certificate is still renewed. Default: 30 days. Nodes of groups get no grace.
+    /// Sets how long after its expiry a certificate is still renewed. Default: 30 days. This does not apply to nodes
+    /// that enrolled with a group's token.
     #[must_use]
     pub fn with_grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
     }
 
-    /// The issuer's name, address and validity.
+    /// Returns the issuer's name, address and validity.
     #[must_use]
     pub fn info(&self) -> &IssuerInfo {
         &self.info
     }
 
-    /// The tag for [`Config::tags`](crate::Config::tags) of the issuer's node. From it, nodes learn the addresses of
-    /// issuers that are younger than their tokens.
+    /// Returns the tag for [`Config::tags`](crate::Config::tags) of the issuer's node. From it, nodes learn the
+    /// addresses of issuers that were created after their tokens.
     #[must_use]
     pub fn tag(&self) -> (String, String) {
         (TAG.into(), self.info.address.clone())

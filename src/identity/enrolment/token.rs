@@ -89,17 +89,18 @@ pub struct TokenInfo {
     pub is_group: bool,
     /// The zone that its certificates pin, if any.
     pub zone: Option<String>,
-    /// The most keys that one issuer certifies for it.
+    /// The largest number of keys that one issuer certifies for this token.
     pub uses: u32,
     /// When it was made.
     pub since: SystemTime,
     /// The end of its validity.
     pub not_after: SystemTime,
-    /// The status by [`Authority::tokens`](crate::Authority::tokens). Only the authority knows it; elsewhere it is `Valid`.
+    /// The status, as [`Authority::tokens`](crate::Authority::tokens) reports it. Only the authority knows the status,
+    /// so other calls always report `Valid`.
     pub standing: Standing,
     /// The grants of its nodes.
     pub grants: Grants,
-    /// The serial number of the only issuer that takes it; `None` for a group.
+    /// The serial number of the only issuer that takes it, or `None` for a group.
     pub issuer: Option<String>,
     /// Whether the root that signed it is the one that a rotation is about to drop. It then knows no issuer of the new root.
     pub under_old_root: bool,
@@ -130,7 +131,7 @@ pub struct TokenTerms {
 }
 
 impl TokenTerms {
-    /// Terms for one node. The token yields one key, at one issuer.
+    /// Creates the terms for one node. The token works for one key, at one issuer.
     pub fn for_node(node: NodeId) -> Self {
         Self {
             name: node,
@@ -142,7 +143,8 @@ impl TokenTerms {
         }
     }
 
-    /// Terms for the nodes of an autoscaling group. The token works at every issuer, and each counts `uses` by itself.
+    /// Creates the terms for the nodes of an autoscaling group. The token works at every issuer, and each issuer counts
+    /// `uses` by itself.
     pub fn for_group(name: NodeId, uses: u32) -> Self {
         Self { uses: Some(uses), ..Self::for_node(name) }
     }
@@ -157,7 +159,7 @@ impl TokenTerms {
         Self { issuer: Some(name.into()), ..self }
     }
 
-    /// Sets how long the token enrols. Its nodes stay afterwards.
+    /// Sets how long the token is valid. The nodes that it has enrolled remain members after it expires.
     pub fn valid_for(self, lifetime: Duration) -> Self {
         Self { lifetime, ..self }
     }
@@ -229,7 +231,7 @@ impl TokenTerms {
 }
 
 impl TokenInfo {
-    /// Whether the token can yield that id.
+    /// Returns whether the token can enrol a node with this id.
     ///
     /// # Examples
     /// ```
@@ -340,7 +342,8 @@ impl Token {
     /// Reads a token from a file.
     ///
     /// # Errors
-    /// [`Error::File`] if the file cannot be read; [`Error::Identity`] with the cause if it holds no whole token.
+    /// - [`Error::File`] if the file cannot be read.
+    /// - [`Error::Identity`] with the cause if it holds no whole token.
     ///
     /// # Examples
     /// ```
@@ -377,7 +380,7 @@ impl Token {
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
-    /// The token as one line. Whoever has it can enrol, so keep it out of logs and command lines.
+    /// Returns the token as one line. Whoever has it can enrol, so keep it out of logs and command lines.
     ///
     /// # Examples
     /// See [`Token`].
@@ -393,7 +396,7 @@ impl Token {
     /// Writes the token to a file that only its owner may read.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::Identity`] if its directory cannot be written.
+    /// Returns [`Error::File`] or [`Error::Identity`] if its directory cannot be written.
     ///
     /// # Examples
     /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
@@ -401,7 +404,7 @@ impl Token {
         file::write(path.as_ref(), "token", (self.reveal() + "\n").into(), true)
     }
 
-    /// The token's terms.
+    /// Returns the token's terms.
     ///
     /// # Examples
     /// See [`Token`].

@@ -34,7 +34,7 @@ macro_rules! counters {
     };
 }
 
-/// Why a member has the status it has.
+/// The failure detector's reasons for a member's status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct MemberExplanation {
@@ -42,13 +42,13 @@ pub struct MemberExplanation {
     pub cause: String,
     /// Time since the latest change of status.
     pub since: Duration,
-    /// Time since the last message directly from the member; `None` if there has been none.
+    /// Time since the last message directly from the member, or `None` if there has been none.
     pub last_heard: Option<Duration>,
     /// Whether this node has a connection to the member.
     pub connected: bool,
-    /// The nodes that reported the member; empty unless it is suspect.
+    /// The nodes that reported the member. The list is empty unless the member is suspect.
     pub accusers: Vec<NodeId>,
-    /// Time until this node's last check of the member; `None` unless it is suspect.
+    /// Time until this node's last check of the member, or `None` if the member is not suspect.
     pub suspicion_ends_in: Option<Duration>,
     /// The address that the member sees this node dial from, if its IP differs from the advertised one. See
     /// [`MembershipStats::seen_at`](crate::MembershipStats::seen_at).
@@ -112,7 +112,8 @@ counters! {
         pub accusations_ignored: u64,
         /// Membership claims with an invalid signature.
         pub claims_forged: u64,
-        /// Membership claims refused because their root is not trusted, as after a rotation. Once per certificate.
+        /// Membership claims refused because their root is not trusted, as after a rotation. Each certificate counts
+        /// once.
         pub claims_unknown: u64,
         /// Members refused because the member table was full.
         pub members_refused: u64,
@@ -152,7 +153,8 @@ counters! {
         pub exchanges_begun: u64,
         /// Push-pull exchanges completed, inbound and outbound.
         pub exchanges_completed: u64,
-        /// Push-pull exchanges refused or aborted: too many at once, dividing a slow link, too many refused records, or outdated by an outage.
+        /// Push-pull exchanges refused or aborted. That happens if too many run at once, if several compete for a slow
+        /// link, if too many records were refused, or if an outage has made the exchange outdated.
         pub exchanges_refused: u64,
         /// Push-pull exchanges aborted after ten seconds without progress.
         pub exchanges_stalled: u64,
@@ -186,15 +188,17 @@ counters! {
         pub orders_adopted: u64,
         /// Orders without a valid signer that this node has dropped.
         pub orders_overruled: u64,
-        /// Records refused because their root is not trusted. Once per record.
+        /// Records refused because their root is not trusted. Each record counts once.
         pub records_unknown: u64,
-        /// Records left to push-pull unverified: certificate missing, sender rate-limited, or expiry premature.
+        /// Records that could not be verified, and were left to push-pull. The writer's certificate was missing, the
+        /// sender was over its rate limit, or an expiry came too early.
         pub records_unproved: u64,
         /// Batches not relayed because a record in them could not be verified.
         pub batches_withheld: u64,
         /// Records dropped because a peer knew of a deletion whose tombstone is gone.
         pub records_bygone: u64,
-        /// Reports of old deletions ignored: not from the live owner, over a limit, or sent with refused records.
+        /// Reports of old deletions that were ignored. They did not come from the live owner, were over a limit, or
+        /// came with records that were refused.
         pub bygone_refused: u64,
         /// Times a peer's version vector equalled ours but its records differed.
         pub digests_unexplained: u64,
@@ -214,9 +218,9 @@ counters! {
         pub lists_unasked: u64,
         /// Revocation lists sent to peers that asked for them.
         pub lists_served: u64,
-        /// Revocation list requests refused: repeated too soon, or the list is too large.
+        /// Revocation list requests refused because they were repeated too soon, or the list is too large.
         pub lists_withheld: u64,
-        /// Local health score (Lifeguard): 0 healthy, 8 worst.
+        /// The local health score of Lifeguard, from 0 for a healthy node to 8.
         pub health_score: u32,
         /// Records stored, without tombstones.
         pub records_held: u64,

@@ -34,7 +34,7 @@ pub enum ErrorKind {
 }
 
 impl Error {
-    /// The class of this error.
+    /// Returns the class of this error.
     ///
     /// # Examples
     /// See [`ErrorKind`].

@@ -98,12 +98,16 @@ impl Token {
     /// Gets a certificate from an issuer, and writes `ca.pem`, `cert.pem`, `key.pem`, `crl.pem` and `cert.contacts` into
     /// `dir`. A node that runs with these files renews the certificate by itself.
     ///
-    /// The key is made here and never leaves. It is safe to call this again after any failure or crash, and after success.
+    /// The key is made on this host, and is never sent. It is safe to call this again after any failure or crash, and
+    /// after success.
     ///
     /// # Errors
-    /// [`Error::Identity`] with the cause: the token is expired, used, revoked or of another cluster, or no issuer answers
-    /// within ten seconds. [`Error::File`] if `dir` cannot be written. Only a lost answer leaves a file behind: the key
-    /// that the next call asks for again.
+    /// - [`Error::Identity`] if the token is expired, used, revoked or for another cluster, or if no issuer answers
+    ///   within ten seconds.
+    /// - [`Error::File`] if `dir` cannot be written.
+    ///
+    /// A failed call leaves no file behind, unless the issuer's answer was lost. The key then stays, and the next call
+    /// asks for a certificate for the same key.
     ///
     /// # Examples
     /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
