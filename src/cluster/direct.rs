@@ -15,7 +15,7 @@ use crate::{
 /// How long [`Cluster::send`] waits for its receipt.
 const SEND_MAX: Duration = Duration::from_secs(10);
 
-/// Direct messages.
+/// # Direct messages
 ///
 /// A *channel* is a name of 1 to 64 bytes, with one reader per node. A message has at most 1 MiB and is delivered **at
 /// most once**: it is never resent if it may have arrived, and the error says whether it may have. Messages can be

@@ -5,7 +5,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{Cluster, check_type};
 use crate::{Error, Map, NodeMap, StateType};
 
-/// Typed maps.
+/// # Maps
+///
+/// A map shares values of your own type among all nodes.
 impl Cluster {
     /// Opens the shared map of this name, before or after [`start`](Self::start). Its entries are the records of
     /// [`StateType::shared`] with that name, which nodes without the map store and spread too.

@@ -2,6 +2,7 @@
 
 use crate::{Cluster, Error, NodeId, RolesStatus, StateType};
 
+/// # Roles
 impl Cluster {
     /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the obstacles to enforcing them.
     ///

@@ -1,16 +1,19 @@
 //! The methods of `Cluster` that read and write shared state. An attached table validates the writes to its types.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::Serialize;
 
 use super::{Cluster, check_type};
 use crate::{
-    Error, Holders, Options, Spread, StateStream, StateType, SyncableState, Value, WriteOptions,
-    driver::Core, types::drain_key, wire::limits,
+    Error, Holders, Options, Spread, StateProvider, StateStream, StateType, SyncableState, Value,
+    WriteOptions, driver::Core, types::drain_key, wire::limits,
 };
 
-/// Shared state.
+/// # Records
+///
+/// All shared state consists of records. A [`map`](Self::map) is the simpler way to use them. Use these methods to write
+/// batches, to see versions and writers, or to replicate a table that your program already has.
 impl Cluster {
     /// Writes a record with the next version and starts to spread it. Returns the record, or `None` if the node is not
     /// running.
@@ -433,6 +436,24 @@ impl Cluster {
     pub fn watch(&self, state_type: &StateType) -> StateStream {
         self.warn_of_kind(self.read(|core| core.other_kind(state_type)));
         self.driver().watch(state_type)
+    }
+
+    /// Registers a provider for the type that it [names](StateProvider::provider_type), before or after `start`.
+    ///
+    /// The provider first receives the known records of its type. They include this node's own records, unless the
+    /// provider has them already. It is then asked for its records. All calls run on the provider's own thread.
+    ///
+    /// # Errors
+    /// - [`Error::ProviderExists`] if the type has a provider.
+    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters.
+    pub fn register_provider(&self, provider: Arc<dyn StateProvider>) -> Result<(), Error> {
+        self.driver().register_provider(provider, check_type)
+    }
+
+    /// Removes a type's provider, and returns whether there was one. A call that is in progress still completes.
+    #[expect(clippy::must_use_candidate, reason = "most callers do not ask whether there was one")]
+    pub fn unregister_provider(&self, state_type: &StateType) -> bool {
+        self.driver().unregister_provider(state_type)
     }
 
     /// Turns the sharing of `HEALTH`, `CIRCUIT_BREAKER`, `DRAIN` or `CONNTRACK` on or off, like the `sync-*` settings.
