@@ -449,12 +449,15 @@ impl SyncableState {
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::state::Options;
-/// let lease = Options { ttl: Some(Duration::from_secs(30)), ..Options::default() };
-/// assert!(!lease.urgent);
+/// use phalanx::state::{Options, WriteOptions};
+///
+/// let ttl = Duration::from_secs(30);
+/// assert_eq!(WriteOptions::new().with_ttl(ttl).urgent(), Options { ttl: Some(ttl), urgent: true }.into());
+/// assert!(!Options::default().urgent);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "users build it")]
+#[doc(hidden)]
 pub struct Options {
     /// The time to live, or `None` for no expiry. See [`WriteOptions::with_ttl`].
     pub ttl: Option<Duration>,
@@ -468,11 +471,12 @@ pub struct Options {
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::state::{Options, WriteOptions};
+/// use phalanx::state::WriteOptions;
+/// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
 ///
-/// let ttl = Duration::from_secs(30);
-/// let lease = WriteOptions::new().with_ttl(ttl).urgent();
-/// assert_eq!(lease, Options { ttl: Some(ttl), urgent: true }.into());
+/// let options = WriteOptions::new().with_ttl(Duration::from_secs(30));
+/// cluster.map::<u32>("weights")?.insert_with("web-7", &50, options)?;
+/// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
