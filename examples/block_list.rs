@@ -107,12 +107,10 @@ async fn story(ban_time: Duration) -> Result<(), Error> {
 
 /// A node on a free port of this host. A real proxy uses `Config::load`.
 fn config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Config, Error> {
-    let mut config = Config::default();
-    config.enabled = true;
+    let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
     config.bind_address = Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
     config.seeds.extend(seed.map(|seed| seed.cluster.local_node().address.to_string()));
-    config.identity = Some(authority.issue(&NodeId::new(name)?)?);
     Ok(config)
 }
 

@@ -36,12 +36,10 @@ struct Balancer {
 
 impl Balancer {
     async fn start(name: &str, authority: &Authority, seed: Option<&Self>) -> Result<Self, phalanx::Error> {
-        let mut config = Config::default();
-        config.enabled = true;
+        let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds = seed.iter().map(|seed| seed.cluster.local_node().address.to_string()).collect();
-        config.identity = Some(authority.issue(&NodeId::new(name)?)?);
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(200);
         config.ping_timeout = Duration::from_millis(100);

@@ -77,12 +77,10 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, I
     let mut clusters: Vec<Cluster> = Vec::new();
     let mut seeds = Vec::new();
     for number in 0..nodes {
-        let mut config = Config::default();
-        config.enabled = true;
+        let mut config = Config::with_identity(authority.issue(&NodeId::new(format!("node-{number:03}"))?)?);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds.clone_from(&seeds);
-        config.identity = Some(authority.issue(&NodeId::new(format!("node-{number:03}"))?)?);
         let cluster = Cluster::new(config)?;
         let send = send.clone();
         cluster.subscribe(move |event: &ClusterEvent| {

@@ -14,11 +14,9 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let authority = Authority::generate("edge")?; // a private CA
-//!     let mut config = Config::default(); // or Config::load, from a file
-//!     config.enabled = true;
+//!     let mut config = Config::with_identity(authority.issue(&NodeId::new("lb-1")?)?);
 //!     config.bind_address = [127, 0, 0, 1].into();
 //!     config.bind_port = 0;
-//!     config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
 //!     let one = Cluster::new(config.clone())?;
 //!     one.start().await?;
 //!     one.map::<u32>("weights")?.insert("web-7", &50)?;

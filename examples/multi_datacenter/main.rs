@@ -45,13 +45,11 @@ impl Node {
         let address = door.local_addr()?;
         let name = format!("{}-{number}", ZONES[zone]);
 
-        let mut config = Config::default();
-        config.enabled = true;
+        let mut config = Config::with_identity(authority.issue(&NodeId::new(&*name)?)?);
         config.zone = Some(ZONES[zone].into());
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.advertise_address = Some(address.to_string()); // the relay's address
-        config.identity = Some(authority.issue(&NodeId::new(&*name)?)?);
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(400);
         config.ping_timeout = Duration::from_millis(200);

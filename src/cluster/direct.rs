@@ -46,18 +46,16 @@ impl Cluster {
     /// ```
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// use futures_util::StreamExt;
     ///
     /// let mut purges = cluster.messages("purge")?;
-    /// for node in cluster.alive_nodes() {
-    ///     cluster.send(&node, "purge", "/images/*").await?; // itself included
+    /// for member in cluster.members().iter() {
+    ///     cluster.send(&member.node_id, "purge", "/images/*").await?; // this node is a member too
     /// }
     /// let message = purges.next().await.expect("the node runs");
     /// assert_eq!((message.from(), &message.bytes()[..]), (&cluster.node_id(), &b"/images/*"[..]));
@@ -82,11 +80,9 @@ impl Cluster {
     /// ```
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// # let node = cluster.node_id();
@@ -190,11 +186,9 @@ impl Cluster {
     /// ```
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// # let node = cluster.node_id();

@@ -83,11 +83,9 @@ impl Cluster {
     /// use std::time::Duration;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// let synced = cluster.wait_synced(Duration::from_secs(10)).await?;

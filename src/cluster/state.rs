@@ -42,11 +42,9 @@ impl Cluster {
     /// use phalanx::state::StateType;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// let routes = StateType::shared("routes");
@@ -139,11 +137,9 @@ impl Cluster {
     /// use std::time::Duration;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// let spread = cluster.broadcast_confirmed("routes", "/api", "backend-7", Duration::from_secs(5)).await?;
@@ -181,11 +177,9 @@ impl Cluster {
     /// use std::time::Duration;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// cluster.write("routes", "/api", "backend-7", phalanx::state::WriteOptions::new().urgent())?;
@@ -233,11 +227,9 @@ impl Cluster {
     /// use phalanx::state::{SyncableState, Value};
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// let me = cluster.node_id();
@@ -415,11 +407,9 @@ impl Cluster {
     /// use phalanx::state::StateChange;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
+    /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
     /// let mut changes = cluster.watch(&"routes".into());

@@ -13,11 +13,9 @@
 //!     .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &metrics::BYTES)?
 //!     .install_recorder()?;
 //!
-//! let mut config = Config::default();
+//! let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
 //! # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
 //! # config.bind_port = 0;
-//! config.enabled = true;
-//! config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
 //! let cluster = Cluster::new(config)?;
 //! cluster.start().await?;
 //!

@@ -39,12 +39,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let authority = Authority::generate("edge")?;
     let mut fleet: Vec<Cluster> = Vec::new();
     for name in ["lb-1", "lb-2", "lb-3"] {
-        let mut config = Config::default();
-        config.enabled = true;
+        let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
         config.bind_address = [127, 0, 0, 1].into();
         config.bind_port = 0;
         config.seeds = fleet.iter().map(|seed| seed.local_node().address.to_string()).collect();
-        config.identity = Some(authority.issue(&NodeId::new(name)?)?);
         let node = Cluster::new(config)?;
         node.start().await?;
         fleet.push(node);
