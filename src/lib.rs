@@ -4,6 +4,30 @@
 //! A node runs inside your program, identified by its certificate; there is no server and no leader. Every node has the
 //! member list and all shared state, so reads are served from memory.
 //!
+//! # Where to start
+//!
+//! | in any program, to | use |
+//! |---|---|
+//! | configure a node | [`Config::with_identity`] in code, or [`Config::load`] for a file |
+//! | start and stop it | [`Cluster::start`], [`Cluster::wait_synced`], [`Cluster::stop`] |
+//! | see the members, and follow their changes | [`Cluster::members`], [`Cluster::events`] |
+//! | share state of your own | [`Map`], or [`NodeMap`] if each node has its own value |
+//! | give each key or job to one member | [`Membership::owner`], [`Membership::is_mine`] |
+//! | send a message to one node | [`Cluster::send`], [`Cluster::request`], [`Cluster::on_message`] |
+//! | broadcast records, or register a provider | [`state`] |
+//! | issue certificates, and let hosts join with a token | [`certs`] |
+//! | read a node's statistics and logs | [`stats`] |
+//! | export metrics, serve commands, or test a cluster | the [features](#cargo-features) `metrics`, `control` and `testing` |
+//!
+//! | in a load balancer, to | use |
+//! |---|---|
+//! | choose a backend for each request | a [`Pool`](lb::Pool), from a [`Fleet`](lb::Fleet) |
+//! | share the results of health checks | [`HealthTable`](lb::HealthTable) |
+//! | drain a backend at all balancers | [`Drains`](lb::Drains) |
+//! | share circuit breakers | [`CircuitBreakers`](lb::CircuitBreakers) |
+//! | take over the connections of a dead balancer | [`Conntrack`](lb::Conntrack) |
+//! | hold all balancers to one rate limit | [`Limits`](lb::Limits) |
+//!
 //! # A tour
 //!
 //! This example runs two nodes in one process. They join, and share a map.
@@ -32,55 +56,8 @@
 //! }
 //! ```
 //!
-//! # Next steps
-//!
-//! | to | use |
-//! |---|---|
-//! | share state of your own | [`Map`], [`NodeMap`], or the records of [`state`] |
-//! | see the members, and share work among them | [`Cluster::members`], [`Cluster::events`], [`Cluster::explain`] |
-//! | balance requests | [`lb::Pool`], from a [`lb::Fleet`] |
-//! | share health, circuits, drains, rate limits, connections, counters | [`lb`] |
-//! | configure a node | [`Config`], in code or from a file |
-//! | manage certificates, and let hosts join with a token | [`certs`] |
-//! | message one node | [`Cluster::send`], [`Cluster::request`], [`Cluster::on_message`] |
-//! | serve `phalanx members`, `phalanx drain` and other commands | `phalanx::control` |
-//! | monitor a node | [`stats`] |
-//!
-//! Concepts, operation, a comparison with other systems and the protocol are in the book, `docs/` of the repository.
-//!
-//! # Logging
-//!
-//! A node logs through `tracing`. `docs/operating.md` explains the levels, and the fields of a warning.
-//!
-//! Programs can rely on the following lines and spans. All have the field `node`. Lines and spans about a peer add `peer`, and
-//! its `zone` if it has one.
-//!
-//! | target, level | line or span | further fields |
-//! |---|---|---|
-//! | `phalanx::node`, info | `the node serves`, `the node has stopped` | `zone`, `address`, `cluster`, `epoch` |
-//! | `phalanx::membership`, info | `cluster event`, in the debug span `membership` | `event` |
-//! | `phalanx::membership`, debug | `a probe has ended`, in the span `probe` | `probe`, `ms`, `outcome` (`Answered`, `Reached`, `Failed`, `Void`) |
-//! | `phalanx::net`, debug | span `handshake` | `remote`, `dialled`, `result` |
-//! | | span `exchange` | `bytes` |
-//! | | span `message` | |
-//! | | `connection closed` | `code`, `name`, `reason`, `by_peer` |
-//!
-//! `examples/opentelemetry` in the repository exports the spans. A `tracing` layer may read from the cluster, but deadlocks if
-//! it changes the cluster's settings.
-//!
-//! [`Cluster::subscribe`] and `phalanx watch` report these events, which [`EventKind`] documents:
-//!
-//! | about | kinds |
-//! |---|---|
-//! | members | `node-join`, `node-leave`, `node-update`, `node-suspect`, `node-alive`, `node-dead`, `node-conflict` |
-//! | partitions | `zone-unreachable`, `zone-reachable`, `isolation-suspected`, `isolation-ended` |
-//! | state | `state-changed`, `synced`, `sync-switched`, `record-forged`, `record-quarantined`, `state-file-fault` |
-//! | certificates | `identity-expiring`, `identity-reload-failed`, `revocation-list-stale` |
-//! | this node | `cluster-started`, `cluster-stopped`, `cluster-handed-over`, `lagged` |
-//!
-//! `phalanx events` also has the kind `order`, which every agent logs at level `info` for each order and its end. Its fields
-//! are `what`, `who`, `node_id`, `why`, `timestamp` and `text`. An agent that starts does not log the orders that it finds in
-//! force.
+//! For a real node, copy `examples/secured_node.rs` from the repository. It reads its certificate from files, and stops
+//! cleanly. The manual, in `docs/`, explains the concepts and how to run a fleet.
 //!
 #![doc = include_str!("../docs/features.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -202,8 +179,34 @@ pub mod state {
 }
 
 pub mod stats {
-    //! Figures and explanations for monitoring: [`Stats`] from [`Cluster::stats`](crate::Cluster::stats), and an
-    //! [`Explanation`] from [`Cluster::explain`](crate::Cluster::explain).
+    //! A node's statistics, its explanations of members' statuses, and its log.
+    //!
+    //! [`Cluster::stats`](crate::Cluster::stats) returns [`Stats`], and [`Cluster::explain`](crate::Cluster::explain)
+    //! returns an [`Explanation`].
+    //!
+    //! # Logging
+    //!
+    //! A node logs through `tracing`. The manual explains the levels, and the fields of a warning.
+    //!
+    //! Programs can rely on the following lines and spans. All have the field `node`. Lines and spans about a peer add `peer`, and
+    //! its `zone` if it has one.
+    //!
+    //! | target, level | line or span | further fields |
+    //! |---|---|---|
+    //! | `phalanx::node`, info | `the node serves`, `the node has stopped` | `zone`, `address`, `cluster`, `epoch` |
+    //! | `phalanx::membership`, info | `cluster event`, in the debug span `membership` | `event` |
+    //! | `phalanx::membership`, debug | `a probe has ended`, in the span `probe` | `probe`, `ms`, `outcome` (`Answered`, `Reached`, `Failed`, `Void`) |
+    //! | `phalanx::net`, debug | span `handshake` | `remote`, `dialled`, `result` |
+    //! | | span `exchange` | `bytes` |
+    //! | | span `message` | |
+    //! | | `connection closed` | `code`, `name`, `reason`, `by_peer` |
+    //!
+    //! `examples/opentelemetry` in the repository exports the spans. A `tracing` layer may read from the cluster, but deadlocks if
+    //! it changes the cluster's settings.
+    //!
+    //! An agent also logs each order and its end at level `info`, and `phalanx events` lists them with the kind `order`.
+    //! Their fields are `what`, `who`, `node_id`, `why`, `timestamp` and `text`. An agent that starts does not log the orders
+    //! that it finds in force.
 
     pub use crate::{
         driver::{CloseInfo, Explanation},

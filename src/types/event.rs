@@ -8,7 +8,15 @@ use crate::{NodeId, NodeInfo, SyncableState};
 
 /// The kind of a [`ClusterEvent`].
 ///
-/// Logs, serde and `phalanx watch` write the kinds in kebab-case, such as `node-join`.
+/// Logs, serde and `phalanx watch` write the kinds in kebab-case:
+///
+/// | about | kinds |
+/// |---|---|
+/// | members | `node-join`, `node-leave`, `node-update`, `node-suspect`, `node-alive`, `node-dead`, `node-conflict` |
+/// | partitions | `zone-unreachable`, `zone-reachable`, `isolation-suspected`, `isolation-ended` |
+/// | state | `state-changed`, `synced`, `sync-switched`, `record-forged`, `record-quarantined`, `state-file-fault` |
+/// | certificates | `identity-expiring`, `identity-reload-failed`, `revocation-list-stale` |
+/// | this node | `cluster-started`, `cluster-stopped`, `cluster-handed-over`, `lagged` |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]

@@ -1,4 +1,4 @@
-//! The `tracing` targets, names and fields that the crate's documentation promises.
+//! The `tracing` targets, names and fields that the documentation of `phalanx::stats` promises.
 
 use std::{
     sync::{Arc, OnceLock, mpsc},
