@@ -27,6 +27,7 @@ mod orders;
 mod outage;
 mod pipelining;
 mod scripts;
+mod secured_node;
 mod slow;
 #[path = "../support/mod.rs"]
 mod support;
