@@ -18,7 +18,7 @@ use crate::support::{
     wait::until,
 };
 
-const MANUAL: &str = include_str!("../../../../docs/draining.md");
+const MANUAL: &str = include_str!("../../../../docs/rolling.md");
 /// The remote command. It notes its release, and goes on while a file `hold` exists.
 const DEPLOY: &str = "cd @DIR; echo $1 >>begun; while [ -e hold ]; do sleep 0.05; done; echo $1 >>deployed";
 
