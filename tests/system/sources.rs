@@ -365,7 +365,7 @@ async fn the_manuals_recipe_follows_endpoint_slices() {
     until("the API server answers", || slice("empty", Value::Null)).await;
     assert!(slice("four", endpoints(true)) && slice("six", json!([{ "addresses": ["2001:db8::1"] }])));
 
-    let recipe = include_str!("../../docs/backends.md").split_once("## Kubernetes").unwrap().1;
+    let recipe = include_str!("../../docs/sources.md").split_once("## Kubernetes").unwrap().1;
     let block = |head: &str| recipe.split_once(head).unwrap().1.split_once("```").unwrap().0;
     put(&desk, "endpoints.tmpl", block("```text\n"));
     let settings = block("```toml\n").replace("/var/lib/phalanx/", "") + "interval = '500ms'";

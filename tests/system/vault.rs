@@ -1,4 +1,4 @@
-//! Runs the recipe for Vault in `docs/certificates.md` against a real Vault on 127.0.0.1.
+//! Runs the recipe for Vault in `docs/vault.md` against a real Vault on 127.0.0.1.
 
 use std::{env, fs, mem, net::SocketAddr, path::Path, process::Command};
 
@@ -13,7 +13,7 @@ use crate::support::{
     wait::until,
 };
 
-const PAGE: &str = include_str!("../../docs/certificates.md");
+const PAGE: &str = include_str!("../../docs/vault.md");
 const ROOT_TOKEN: &str = "root";
 const NODES: [&str; 2] = ["lb-1", "lb-2"];
 
@@ -192,7 +192,7 @@ impl<'a> Vault<'a> {
 
     /// Returns the code block under a heading of the page, with this node's id and directory.
     fn block(&self, heading: &str, node: &str) -> String {
-        let (_, section) = PAGE.split_once(&format!("\n### {heading}\n")).unwrap();
+        let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
         let (_language, code) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
         code.replace("lb-1", node).replace("/etc/phalanx/vault", self.desk.path(node).to_str().unwrap())
     }
