@@ -261,4 +261,9 @@ mod pages {
     struct Balancer;
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
+    #[cfg(feature = "testing")]
+    #[doc = include_str!("../docs/records.md")]
+    struct Records;
+    #[doc = include_str!("../docs/tables.md")]
+    struct Tables;
 }
