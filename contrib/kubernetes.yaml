@@ -1,5 +1,5 @@
 # Three HAProxies, each with an agent that joins an existing fleet by a group token. Needs Kubernetes 1.29 or newer.
-# docs/deploying.md has the commands, the limits, and what of this file was tested.
+# docs/containers.md has the commands, the limits, and what of this file was tested.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,4 +1,4 @@
-"""Follows the section Kubernetes of docs/deploying.md with a real API server, which also admits the pod as `restricted`.
+"""Follows the section Kubernetes of docs/containers.md with a real API server, which also admits the pod as `restricted`.
 
 This plays the kubelet for two pods: it runs each container's command, probe and hook with its user, variables and volumes, on a
 read-only root. No image is built or pulled, so the containers have the package's `phalanx` and Debian's HAProxy.
