@@ -1,6 +1,7 @@
 """For mdBook: puts the chapters that stand outside docs/ into the book, and has links lead there.
 
-mdBook would write them outside of its own folder. A link to what is no chapter stays as text.
+mdBook would write them outside of its own folder. A link to what is no chapter, such as the internals, becomes
+its text and the file's path in the repository.
 """
 
 import json
@@ -34,11 +35,12 @@ for chapter in every:
     def led(link, chapter=chapter, here=here):
         path, hash, anchor = link[2].partition("#")
         target = posixpath.normpath(posixpath.join(here, path))
-        if "://" in path or not path or not target.startswith("../") and not here.startswith(".."):
+        if "://" in path or not path:
             return link[0]
         target = target.removeprefix("../docs/")
-        if target.startswith("../") and target not in known:
-            return link[1]
+        if target.startswith(("../", "internals/")) and target not in known:
+            file = posixpath.normpath(posixpath.join("docs", target))
+            return link[1] if posixpath.basename(file) in link[1] else f"{link[1]} (`{file}`)"
         to = posixpath.relpath(place(target), posixpath.dirname(place(chapter["path"])))
         return f"[{link[1]}]({to}{hash}{anchor})"
 

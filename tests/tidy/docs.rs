@@ -9,6 +9,13 @@ use std::{
 
 use crate::{files, skip};
 
+/// Pages that only lead on to others. Messages and samples of earlier releases name them.
+const SIGNPOSTS: [&str; 4] = ["agent.md", "balancers.md", "floor.md", "kubernetes.md"];
+
+/// The other pages that the messages and samples of a release name.
+const NAMED_BY_RELEASES: &str = "backends certificates configuration containers control-socket deploying draining \
+    envoy haproxy health limits roles sources tables templates";
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -94,13 +101,39 @@ fn every_link_of_a_page_leads_somewhere() {
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
 }
 
+/// The files to which a table of contents links.
+fn listed(contents: &Path) -> BTreeSet<PathBuf> {
+    let text = fs::read_to_string(contents).unwrap();
+    links(&text).into_iter().map(|link| plain(&contents.with_file_name(link))).collect()
+}
+
 #[test]
-fn the_book_has_every_page() {
+fn the_book_has_every_page_for_users_and_no_internals() {
     let docs = root().join("docs");
-    let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
-    let listed: BTreeSet<_> = links(&summary).into_iter().map(|link| plain(&docs.join(link))).collect();
-    for page in pages(&docs).iter().filter(|page| !page.ends_with("SUMMARY.md")) {
-        assert!(listed.contains(page), "docs/SUMMARY.md lacks {}", page.display());
+    let summary = docs.join("SUMMARY.md");
+    let book = listed(&summary);
+    for page in pages(&docs).into_iter().filter(|page| *page != summary) {
+        let is_signpost = SIGNPOSTS.iter().any(|name| page == docs.join(name));
+        let belongs = !is_signpost && !page.starts_with(docs.join("internals"));
+        assert_eq!(book.contains(&page), belongs, "whether docs/SUMMARY.md has {}", page.display());
+    }
+}
+
+#[test]
+fn the_index_of_the_internals_has_each_of_their_pages() {
+    let internals = root().join("docs/internals");
+    let index = internals.join("README.md");
+    let listed = listed(&index);
+    for page in pages(&internals).into_iter().filter(|page| *page != index) {
+        assert!(listed.contains(&page), "docs/internals/README.md lacks {}", page.display());
+    }
+}
+
+#[test]
+fn every_page_that_a_release_names_exists() {
+    let chapters = NAMED_BY_RELEASES.split(' ').map(|name| format!("{name}.md"));
+    for name in chapters.chain(SIGNPOSTS.map(String::from)) {
+        assert!(root().join("docs").join(&name).exists(), "a release names docs/{name}");
     }
 }
 
