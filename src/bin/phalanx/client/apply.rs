@@ -111,7 +111,7 @@ pub(super) fn sources(answer: &SourceList) -> Report {
     let count = answer.sources.chunk_by(|one, other| one.source == other.source).count();
     let report = Report::new(plural(count, "source")).fields(answer);
     if count == 0 {
-        return report.next("add a [[source]] to an agent's configuration: docs/backends.md");
+        return report.next("add a [[source]] to an agent's configuration: docs/sources.md");
     }
     let rows = answer.sources.iter().map(|row| {
         let found = row.found.map_or_else(|| "-".into(), |found| found.to_string());

@@ -187,10 +187,13 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
     let text = match cause {
         RenderCause::OutOfFuel => {
             let excess = error.detail().unwrap_or("it takes too many steps or too much memory");
-            format!("line {line}: {excess}; see the limits in docs/templates.md")
+            format!("line {line}: {excess}; see the limits in docs/template-language.md")
         }
         RenderCause::OutputTooLong => {
-            format!("prints more than {} MiB; see the limits in docs/templates.md", budget::OUTPUT_MAX >> 20)
+            format!(
+                "prints more than {} MiB; see the limits in docs/template-language.md",
+                budget::OUTPUT_MAX >> 20
+            )
         }
         RenderCause::UndefinedValue => {
             format!("line {line}: a value is undefined{label}; test it first, or add `| default(…)`")

@@ -116,11 +116,11 @@ impl<'a> OwnWords<'a> {
             (_, [Filter(name), ..])
                 if name.starts_with("__") || !is_filter(&environment.empty_state(), name) =>
             {
-                Some(format!("there is no filter {name:?}; see docs/templates.md"))
+                Some(format!("there is no filter {name:?}; see docs/template-language.md"))
             }
             ([.., Word("is")] | [.., Word("is"), Word("not")], [Word(name), ..]) => {
                 let is_known = *name == "not" || is_test(&environment.empty_state(), name);
-                (!is_known).then(|| format!("there is no test {name:?}; see docs/templates.md"))
+                (!is_known).then(|| format!("there is no test {name:?}; see docs/template-language.md"))
             }
             (_, [Field(name), Group('(', _), ..]) => (!METHODS.contains(name)).then(|| {
                 format!("there is no method {name:?}; use a filter, or one of {}", METHODS.join(", "))
