@@ -175,7 +175,7 @@ impl SourceLog<'_> {
                 source,
                 reason = trouble,
                 advice = "the floor keeps a backend that has gone, another writer has its name, or the list is full; see \
-                          docs/sources.md",
+                          docs/backends.md",
                 "the list differs from a source"
             );
         }
