@@ -112,7 +112,7 @@ Examples:
     #[command(after_help = "Example:\n  phalanx events --limit 20")]
     Events {
         /// How many to show at most
-        #[arg(long, value_name = "COUNT", default_value_t = LIMIT)]
+        #[arg(long, value_name = "COUNT", default_value_t = 500)]
         limit: usize,
     },
     /// List the backends with their state, its reason, and the open connections at each balancer

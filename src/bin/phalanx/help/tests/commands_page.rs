@@ -61,7 +61,7 @@ fn describe(command: &mut Command, page: &mut Vec<String>) {
     page.push(format!("### {}", command.get_bin_name().unwrap()));
     page.push(markdown(&text(command.get_long_about().or(command.get_about()))));
     page.push(format!("```text\n{}\n```", usage.replace("\n       ", "\n")));
-    page.extend(table(command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help")));
+    page.extend(table(command.get_arguments().filter(|arg| !is_described_once(arg))));
     if let Some((heading, examples)) = text(command.get_after_help()).split_once("\n  ") {
         page.push(heading.into());
         page.push(format!("```sh\n{}\n```", examples.replace("\n  ", "\n")));
@@ -69,6 +69,11 @@ fn describe(command: &mut Command, page: &mut Vec<String>) {
     for below in command.get_subcommands_mut() {
         describe(below, page);
     }
+}
+
+/// Whether the page's head describes an argument, because many commands have it.
+fn is_described_once(arg: &Arg) -> bool {
+    arg.is_global_set() || matches!(arg.get_long(), Some("help" | "dir"))
 }
 
 /// A table of arguments; `None` if there are none.
