@@ -721,6 +721,17 @@ fn a_flow_that_ended_at_its_new_owner_does_not_come_back_through_the_old_one() {
 }
 
 #[test]
+fn an_onlooker_does_not_take_over_its_own_flow() {
+    let mut table = flows(ConntrackRules::default());
+    let mut others = Arc::into_inner(live(0, 3)).unwrap();
+    others.nodes.remove(&id(0));
+    table.set_live(Arc::new(others), Moment::ZERO, &mut quiet());
+    table.insert(key(1), Flow::new(None), Moment::ZERO, &mut quiet());
+    assert!(table.update(&key(1), secs(1), &mut quiet(), |flow| flow.packets += 1));
+    assert_eq!(table.view(&key(1)).unwrap().generation, 0);
+}
+
+#[test]
 fn a_node_that_yields_a_flow_is_notified() {
     let told: Arc<Mutex<Vec<_>>> = Arc::default();
     let sink = Arc::clone(&told);

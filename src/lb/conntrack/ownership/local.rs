@@ -44,6 +44,7 @@ impl Flows {
         let highest = self.entries.get(key).and_then(|entry| entry.highest(key));
         if let Some((owner, claim)) = highest
             && !claim.closed
+            && *owner != self.live.me // an onlooker is not among the live nodes
             && !self.is_alive(owner)
         {
             let claim = claim.succeeding();
