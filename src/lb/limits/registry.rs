@@ -13,8 +13,7 @@ use crate::driver::{Driver, MemberValues};
 use crate::lb::live_nodes::{Moment, has_tables};
 use crate::lb::registers::decode;
 use crate::{
-    Error, NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn, types::error::OneLine,
-    util::small_map::SmallMap,
+    NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn, util::small_map::SmallMap,
 };
 
 const KEY: &str = "seat";
@@ -57,7 +56,6 @@ pub(super) struct SeatRegistry {
     has_old_seats: bool,
     is_remote: bool,
     due: Option<Moment>,
-    has_warned: bool,
 }
 
 impl SeatRegistry {
@@ -113,16 +111,6 @@ impl SeatRegistry {
             driver.write_record(&seat_type(), KEY, value, options).transpose()
         });
         self.due = Some(now + if written.is_ok() { REFRESH } else { Duration::from_millis(100) });
-        if let Err(error @ Error::TooManyTypes { .. }) = written
-            && !self.has_warned
-        {
-            self.has_warned = true;
-            tracing::warn!(
-                error = %OneLine(&error),
-                advice = "if all 256 types are taken, use fewer, and restart all nodes together",
-                "a table's records cannot be shared"
-            );
-        }
     }
 
     fn read_from(&mut self, seats: MemberValues, me: &NodeId) {

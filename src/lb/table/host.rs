@@ -2,7 +2,7 @@
 //!
 //! Lock order: an attachment's `feeding`, `attached`, and then either `state` or the core's lock.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
 
 use super::{Changes, FeedInput, TableLogic, TableSubscribers, writes::Flush};
@@ -45,8 +45,6 @@ pub(in crate::lb) struct TableHost<S: ?Sized> {
     pub(super) attached: Mutex<Vec<StateType>>,
     /// The number of the node's last run whose initial sync the state has fully applied.
     pub(super) synced_run: AtomicU64,
-    /// `TooManyTypes` was already logged.
-    pub(super) has_warned: AtomicBool,
     pub(super) state: RwLock<S>,
 }
 
@@ -56,7 +54,6 @@ impl<S: HostedState> TableHost<S> {
             link: FeedLink::new(driver),
             attached: Mutex::default(),
             synced_run: AtomicU64::new(0),
-            has_warned: AtomicBool::new(false),
             state: RwLock::new(state),
         }
     }

@@ -1,13 +1,10 @@
 //! Performs a table's pending writes, and queues those again that the core refuses.
 
-use std::sync::atomic::Ordering::SeqCst;
-
 use super::{HostedState, TableHost};
 use crate::{
     Error,
     driver::Driver,
     lb::registers::TableWrite,
-    types::error::OneLine,
     util::sync::{lock, write},
 };
 
@@ -34,10 +31,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let attached = lock(&self.attached);
         let mut writes = write(&self.state).take_writes(self.link.now());
         writes.retain(|write| attached.contains(&write.state_type)); // another table may have the type by now
-        let (refused, fault) = match &driver {
-            Some(driver) => perform(driver, &writes),
-            None => (Vec::new(), None),
-        };
+        let refused = driver.as_ref().map(|driver| perform(driver, &writes)).unwrap_or_default();
         if refused.is_empty() {
             return if self.look(S::tables_with_writes) > 0 { Flush::More } else { Flush::Whole };
         }
@@ -45,31 +39,13 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         for write in refused {
             state.retry(write);
         }
-        drop(state);
-        drop(attached);
-        if let Some(error) = fault {
-            self.warn_once(&error);
-        }
         Flush::Refused
-    }
-
-    fn warn_once(&self, error: &Error) {
-        let had_warned = self.has_warned.swap(true, SeqCst);
-        if !had_warned {
-            tracing::warn!(
-                target: "phalanx::lb::table",
-                error = %OneLine(error),
-                advice = "if all 256 types are taken, use fewer, and restart all nodes together",
-                "a table's records cannot be shared"
-            );
-        }
     }
 }
 
-/// Performs writes in one step of the core. Returns those to repeat, and the error if an operator must act on it.
-fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> (Vec<&'a TableWrite>, Option<Error>) {
+/// Performs writes in one step of the core. Returns those to repeat.
+fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite> {
     let mut refused = Vec::new();
-    let mut fault = None;
     driver.edit_records(|editor| {
         for write in writes.iter().filter(|write| driver.switch_off(&write.state_type).is_none()) {
             let of = &write.state_type;
@@ -80,15 +56,11 @@ fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> (Vec<&'a TableWrite
             };
             match written {
                 Err(Error::Overloaded { .. }) => refused.push(write),
-                Err(error @ Error::TooManyTypes { .. }) => {
-                    refused.push(write);
-                    fault = Some(error);
-                }
                 // An operator's node repairs the entry.
                 Ok(_) | Err(Error::Forbidden { .. }) => {}
                 Err(error) => debug_assert!(false, "{of}/{key:?} was checked: {error}"),
             }
         }
     });
-    (refused, fault)
+    refused
 }
