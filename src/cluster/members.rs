@@ -90,8 +90,11 @@ impl Cluster {
     /// Removes a node from every member list until it rejoins. It must be dead, have left, or be in an unreachable
     /// zone.
     ///
+    /// All nodes also drop its per-node records, such as its entries of a [`NodeMap`](crate::NodeMap). That works even if
+    /// the node has long gone from the member lists. A node that returns with its records shares them again.
+    ///
     /// # Errors
-    /// - [`Error::NotForgettable`] if the node is in none of these states.
+    /// - [`Error::NotForgettable`] if the node may be alive, or is unknown and has left no records.
     /// - [`Error::Forbidden`] if roles are enforced and this node is not an operator.
     /// - [`Error::NotRunning`] if the node is not running.
     pub fn forget(&self, node: &NodeId) -> Result<(), Error> {

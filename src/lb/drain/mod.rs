@@ -73,7 +73,8 @@ pub struct Drain {
     #[serde(default)]
     pub why: String,
     /// How long the order lasts before the target is active again; `None` means until it is cancelled. An order written
-    /// as a plain record, without [`Drains::start`], expires only through [`Options::ttl`].
+    /// as a plain record, without [`Drains::start`], expires only through its
+    /// [time to live](crate::state::WriteOptions::with_ttl).
     #[serde(default, rename = "deadline_ms", with = "super::ms_option")]
     pub deadline: Option<Duration>,
     /// Balancers obey the order even if that takes a pool below its [floor](super::FloorRules).

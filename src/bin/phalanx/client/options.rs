@@ -364,7 +364,7 @@ Examples:
         /// The node's id
         node: String,
     },
-    /// Remove a dead or departed node from every member list
+    /// Remove a dead or departed node, and its per-node records
     #[command(after_help = "Example:\n  phalanx forget lb-2")]
     Forget {
         /// The node's id
