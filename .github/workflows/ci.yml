@@ -11,6 +11,10 @@ permissions:
 
 jobs:
   linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [format, test slow, system]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     # `.ci/run` needs root, Debian's packages, and the right to make namespaces.
@@ -27,7 +31,10 @@ jobs:
           init-shell: none
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ strategy.job-index }}
+      - run: .ci/run ${{ matrix.stages }}
 
   library:
     strategy:
@@ -40,6 +47,7 @@ jobs:
       AWS_LC_SYS_PREBUILT_NASM: "1" # Windows has no assembler for the cryptography
     steps:
       - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
       - run: cargo test --locked --no-fail-fast --features control,metrics,srv,testing,tower --lib --test api
       - run: cargo test --locked --features control,metrics,srv,testing,tower --doc
 
