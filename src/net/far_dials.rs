@@ -4,8 +4,8 @@
 //! handshake ends in time. All are then repeated, so that state would last. Two rules end it:
 //!
 //! - A handshake with a host that may be far repeats its packets seldom.
-//! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions, or their connections are too slow
-//!   for one. Dials to far hosts then pause, and take turns afterwards. Neither dead hosts nor one slow host cause that.
+//! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions. Dials to far hosts then pause,
+//!   and take turns afterwards. Neither dead hosts nor one slow host cause that.
 
 use std::{
     collections::BTreeSet,
@@ -18,18 +18,13 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::{
     util::{clock, small_map::SmallMap, sync::lock},
-    wire::{
-        limits::HANDSHAKE,
-        path::{FAR, PathReport},
-    },
+    wire::{limits::HANDSHAKE, path::FAR},
 };
 
 /// The most hosts, and the most addresses, that are remembered. Beyond it, all are forgotten and learnt again.
 const KNOWN_MAX: usize = 4_096;
 /// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such dials calls each second.
 const ANSWER_FAR: Duration = Duration::from_millis(1_950);
-/// A path whose answers may take this long has no room for handshakes.
-const FULL: Duration = Duration::from_secs(3);
 /// The time that a full link gets to empty its queue.
 const PAUSE: Duration = Duration::from_secs(8);
 /// The longest pause before one dial. A path that works in one direction only looks like a full link for ever.
@@ -57,17 +52,13 @@ impl FarDials {
         Self { has_zone, ..Self::default() }
     }
 
-    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration, path: Option<PathReport>) {
+    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration) {
         let mut hosts = lock(&self.hosts);
         if hosts.len() >= KNOWN_MAX {
             hosts.clear();
         }
         let ip = canonical(address).ip();
         hosts.insert(ip, least_rtt >= FAR && !ip.is_loopback());
-        drop(hosts);
-        if path.is_some_and(|path| path.is_queued && path.answer_within > FULL) {
-            self.note_stalled(address);
-        }
     }
 
     pub(super) fn note_dial(&self, address: SocketAddr) {
@@ -104,13 +95,7 @@ impl FarDials {
 
     /// The time that a dial waits for its answer, given the time that suits a near host.
     pub(super) fn patience(&self, address: SocketAddr, near: Duration) -> Duration {
-        if self.end_of_pause(address).is_some() {
-            HANDSHAKE
-        } else if self.is_slow(address, near) {
-            near.max(ANSWER_FAR)
-        } else {
-            near
-        }
+        if self.is_slow(address, near) { near.max(ANSWER_FAR) } else { near }
     }
 
     /// Whether a handshake must allow for a long round trip.
@@ -172,9 +157,9 @@ mod tests {
     /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No host answers now.
     fn after_a_cut() -> FarDials {
         let dials = FarDials::new(false);
-        dials.note_connected(at(1), FAR / 10, None);
-        dials.note_connected(at(2), FAR, None);
-        dials.note_connected(at(3), FAR, None);
+        dials.note_connected(at(1), FAR / 10);
+        dials.note_connected(at(2), FAR);
+        dials.note_connected(at(3), FAR);
         for host in 1..=5 {
             dials.note_dial(at(host));
         }

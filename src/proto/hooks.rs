@@ -8,8 +8,6 @@ use crate::{NodeId, StateType};
 /// News of one member for the rooms above `membership`.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MemberChange {
-    /// A connection to it is established.
-    Connected,
     /// Membership has handled the handshake. `is_new` if the member was unknown before.
     Introduced { is_new: bool },
     /// Its last connection is gone.
@@ -25,10 +23,6 @@ pub(super) enum MemberChange {
 impl Protocol {
     pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange) {
         match change {
-            MemberChange::Connected => {
-                let retry = self.swim.timeouts.before_retry(&self.cx);
-                self.spreader.expect_acks_from(&mut self.cx, retry, id);
-            }
             MemberChange::Introduced { is_new } => {
                 self.sync_state.purge_withdrawn(&mut self.cx, &self.store, id);
                 self.lists.advertise_to(&mut self.cx, id);

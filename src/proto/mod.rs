@@ -209,7 +209,7 @@ impl Protocol {
             Timer::Sign => self.retry_signing(),
             Timer::Dial(id) => self.dial_planned(&id),
             Timer::Overlay => self.plan_overlay(),
-            Timer::DialMissing(id) => self.dial_missing(&id, paths),
+            Timer::DialMissing(id) => self.dial_missing(&id),
             Timer::DialAbsent => self.swim.dial_absent(&mut self.cx),
             Timer::Seed(number) => self.ask_seed(number),
             Timer::Bootstrap => self.poll_synced(),

@@ -241,7 +241,6 @@ impl Running {
     /// Warns that a peer sees this node at an address other than the advertised one. If the host has both, either may
     /// work, so there is no warning unless the advertised one is a loopback.
     pub(in crate::driver) fn note_seen_at(&self, by: &NodeId, seen: SocketAddr) {
-        self.choose_address(None);
         let current = self.advertised();
         let is_current = current.ip().to_canonical() == seen.ip().to_canonical();
         let is_near = is_local(seen.ip()) || is_link_local(seen.ip());

@@ -71,11 +71,6 @@ struct Batch {
 }
 
 impl Batch {
-    /// Whether to send copies rather than make a new member dial. It cannot relay claims to members that it lacks.
-    fn is_worth_copying(&self) -> bool {
-        self.payload.len() <= BATCH_LEN || self.payload.first() == Some(&kind::CLAIM)
-    }
-
     /// Whether it is one datagram of ordinary records. An urgent batch needs ranges that have two relays.
     fn is_light(&self) -> bool {
         !self.urgent && self.payload.len() <= BATCH_LEN && self.payload.first() == Some(&kind::RECORDS)
@@ -184,15 +179,12 @@ impl Spreader {
         Some(handoff)
     }
 
-    /// Arranges the repairs around a long batch that has gone to a far relay.
-    fn note_far_bulk(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
+    /// Plans the follow-up of a long batch that has gone to a far relay.
+    fn note_far_bulk(&self, cx: &mut Context, span: &Span) {
         // New batches must not put off the follow-up of overdue ones.
         let is_awaited = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
         if span.zone != *cx.members.my_zone() && !is_awaited {
             follow_up::plan(cx, span);
-        }
-        if self.streams.backlog(relay) > loss_detection::LARGE {
-            self.announce_transit(cx, span); // a push-pull may be about to send it all again
         }
     }
 
@@ -212,7 +204,7 @@ impl Spreader {
 impl Protocol {
     fn hand_off(&mut self, batch: &Arc<Batch>, Route { to, span, leaf }: Route, may_detour: bool) {
         self.spreader.last_handoff += 1;
-        self.spreader.retries.earn(batch);
+        self.spreader.retries.earn();
         let number = self.spreader.last_handoff;
         let wait = self.swim.timeouts.before_retry(&self.cx).until_review(
             &self.cx.members,
@@ -224,7 +216,7 @@ impl Protocol {
         let sent = self.cx.now.time;
         let mut due = sent + wait;
         if batch.payload.len() >= LONG && self.cx.members.is_far(&to) {
-            self.spreader.note_far_bulk(&mut self.cx, &to, &span);
+            self.spreader.note_far_bulk(&mut self.cx, &span);
             if self.spreader.streams.backlog(&to) < FAR_AHEAD {
                 due = sent + batching::BATCH_TIME; // a review makes room for the next batch
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::helpers::route_through_helpers;
 use super::{Batch, Route, Spreader, batching::BATCH_TIME};
-use crate::proto::membership::table::{members, settling::is_settling};
+use crate::proto::membership::table::members;
 use crate::proto::{Context, Member, Members, Protocol, RingPlace, Timer};
 use crate::wire::Span;
 use crate::{NodeId, NodeStatus};
@@ -16,8 +16,6 @@ const FAN: usize = 8;
 const FAN_WIDE: usize = 32;
 /// Random draws before falling back to a full scan.
 const DRAWS: usize = 4;
-/// The largest range served directly when all its possible relays have just started; it bounds the copies.
-const DIRECT_MAX: usize = 2 * FAN;
 
 /// The routes of one batch from this node, as they are chosen.
 struct Routing<'a> {
@@ -207,15 +205,9 @@ impl Routing<'_> {
         self.add(relay, span);
     }
 
-    /// Whether to serve a range directly: its relay would hand parts back, or has just started and would have to dial.
+    /// Whether to serve a range directly, because its relay would hand parts back.
     fn is_reached_better_without(&self, cx: &Context, relay: &NodeId, nodes: usize) -> bool {
-        if !self.is_meshed || nodes < 2 {
-            return false;
-        }
-        let settling =
-            cx.members.get(relay).is_some_and(|member| member.linked && is_settling(member, cx.now));
-        self.spreader.help_requests.needs_help(cx, relay)
-            || settling && nodes <= DIRECT_MAX && self.batch.is_worth_copying()
+        self.is_meshed && nodes > 1 && self.spreader.help_requests.needs_help(cx, relay)
     }
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.
@@ -232,25 +224,24 @@ impl Routing<'_> {
     }
 }
 
-/// Chooses a random alive member, preferring connected ones, and among them those that have not just started.
+/// Chooses a random alive member, preferring connected ones.
 pub(super) fn choose_relay(cx: &mut Context, nodes: &[&RingPlace], except: &[NodeId]) -> Option<NodeId> {
-    let fits = |place: &RingPlace, linked: bool, settling: bool| {
+    let fits = |place: &RingPlace, linked: bool| {
         !except.contains(&place.node_id)
-            && cx.members.get(&place.node_id).is_some_and(|member| {
-                member.status == NodeStatus::Alive
-                    && member.is_direct() == linked
-                    && (settling || !is_settling(member, cx.now))
-            })
+            && cx
+                .members
+                .get(&place.node_id)
+                .is_some_and(|member| member.status == NodeStatus::Alive && member.is_direct() == linked)
     };
     // A few draws usually suffice and avoid a full scan.
     for _ in 0..nodes.len().min(DRAWS) {
         let drawn = nodes[cx.io.rng.usize(..nodes.len())];
-        if fits(drawn, true, false) {
+        if fits(drawn, true) {
             return Some(drawn.node_id.clone());
         }
     }
-    for (linked, settling) in [(true, false), (true, true), (false, true)] {
-        let among: Vec<_> = nodes.iter().filter(|place| fits(place, linked, settling)).collect();
+    for linked in [true, false] {
+        let among: Vec<_> = nodes.iter().filter(|place| fits(place, linked)).collect();
         if !among.is_empty() {
             return Some(among[cx.io.rng.usize(..among.len())].node_id.clone());
         }

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use super::{
-    Batch, Handoff, SPANS_RETRIED, Spreader, follow_up,
+    Handoff, SPANS_RETRIED, Spreader, follow_up,
     relays::{avoid_dial, choose_relay},
     send_handoff,
     streams::LONG,
 };
-use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::members, timeouts::RetryWait};
+use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::members};
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer, output::CoreDecision};
-use crate::util::backoff;
 use crate::wire::{Span, Took};
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
@@ -43,11 +42,9 @@ impl Default for Retries {
 }
 
 impl Retries {
-    /// Adds a hand-off's share to the budget. A repetition earns none, or one node's retries would pay for the next's.
-    pub(super) fn earn(&mut self, batch: &Batch) {
-        if batch.repetitions == 0 {
-            self.budget = (self.budget + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
-        }
+    /// Adds a hand-off's share to the budget.
+    pub(super) fn earn(&mut self) {
+        self.budget = (self.budget + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
@@ -95,15 +92,6 @@ impl Spreader {
         let streamed =
             self.retries.late.iter().filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
         streamed.map(|(_, (sent, _))| *sent).min()
-    }
-
-    /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
-    pub(in crate::proto) fn expect_acks_from(&mut self, cx: &mut Context, retry: RetryWait, peer: &NodeId) {
-        for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer) {
-            handoff.sent = cx.now.time;
-            let wait = retry.until_review(&cx.members, peer, handoff.batch.payload.len());
-            cx.io.timers.set_by(Timer::Handoff(*number), cx.now.time + wait);
-        }
     }
 
     /// Times out the hand-offs to a disconnected peer at once.
@@ -193,7 +181,6 @@ impl Protocol {
     pub(super) fn redelegate(&mut self, number: u64, mut handoff: Handoff) {
         let silent = handoff.to.clone();
         self.cx.io.counters.handoffs_lost += 1;
-        self.swim.indirect.demote_helper(&silent);
         self.check_port(&silent, PortCue::MissedHandoff);
         match self.spreader.time_out(number, &mut handoff) {
             Ok(()) if self.cx.members.is_linked(&silent) => self.retry(number, handoff, "the ack is overdue"),
@@ -233,18 +220,8 @@ impl Protocol {
         } else {
             self.probe_silent(&next);
         }
-        // Back off only from the third attempt. One loss does not mean a slow path, and an earlier back-off dominates
-        // the tail latency of a lossy cluster.
-        let times = handoff.tried.iter().filter(|id| **id == handoff.to).count();
-        handoff.wait = if times > 1 {
-            backoff::doubled(handoff.wait, Duration::MAX) // `TRIES_MAX` bounds it
-        } else {
-            self.swim.timeouts.before_retry(&self.cx).until_review(
-                &self.cx.members,
-                &handoff.to,
-                handoff.batch.payload.len(),
-            )
-        };
+        let retry = self.swim.timeouts.before_retry(&self.cx);
+        handoff.wait = retry.until_review(&self.cx.members, &handoff.to, handoff.batch.payload.len());
         handoff.sent = self.cx.now.time;
         handoff.due = handoff.sent + handoff.wait;
         self.spreader.await_ack(&mut self.cx.io, number, handoff);
@@ -274,27 +251,18 @@ fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next
 }
 
 fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
-    let silent = &handoff.to;
     let ring = cx.members.take_ring();
     let inside: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
     let mut except = handoff.tried.clone();
     except.push(handoff.batch.origin.clone());
     let untried = choose_relay(cx, &inside, &except);
     let other = untried.or_else(|| handoff.tried_longest_ago(&cx.members));
-    let mut next = other.unwrap_or_else(|| silent.clone());
+    let mut next = other.unwrap_or_else(|| handoff.to.clone());
     let helpers_into = |span: &Span| swim.indirect.helpers_into(cx, members::within(&ring, span));
     if let Some(helper) = handoff.next_helper(&cx.members, &next, helpers_into) {
         next = helper;
     }
     avoid_dial(cx, &ring, &handoff.span, &except, &mut next, handoff.may_detour);
     cx.members.put_ring(ring);
-    // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
-    if !cx.is_meshed()
-        && handoff.tried.len() == 1
-        && !cx.members.is_linked(&next)
-        && cx.members.is_linked(silent)
-    {
-        return silent.clone();
-    }
     next
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion};
 use crate::NodeId;
-use crate::proto::{Context, Member, Members, ProtocolConfig, Time};
+use crate::proto::{Context, Member, Members, ProtocolConfig};
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
 const ACK_MIN: Duration = Duration::from_millis(25);
@@ -34,11 +34,6 @@ impl Timeouts {
     pub(in crate::proto) fn note_ack(&mut self, cx: &mut Context, from: &NodeId, took: Duration) {
         self.overload.note_ack(&cx.members, from, took, cx.io.entered);
         cx.members.note_rtt(from, took);
-    }
-
-    pub(super) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
-        self.overload.note_late_wakeup(late, now);
-        self.awareness.note_late_wakeup();
     }
 }
 

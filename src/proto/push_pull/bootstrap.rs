@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::regular_interval;
 use crate::proto::membership::links::{rejoin::REDIALLED_FOR, seeds::Seeds};
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
@@ -201,8 +200,7 @@ impl Protocol {
         self.write_deferred();
         self.cx.io.outputs.push_back(Output::Synced { peers });
         self.cx.event_data(EventKind::Synced, None, EventData::Synced { peers });
-        let next = regular_interval(&self.cx, self.cx.config.push_pull_interval);
-        let jitter = self.cx.io.jitter(next);
+        let jitter = self.cx.io.jitter(self.cx.config.push_pull_interval);
         self.cx.io.timers.set(Timer::PushPull, now.time + jitter);
     }
 

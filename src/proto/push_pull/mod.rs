@@ -31,7 +31,6 @@ use self::divergence::{Comparison, Divergence};
 use self::future_epochs::FutureEpochs;
 use self::{deletions::Deletions, plan::Plan, scheduling::Transfer, send::SendWindow, wants::PeerWants};
 use crate::NodeId;
-use crate::proto::membership::table::settling::is_settling;
 use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerMemory};
 use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
 use crate::util::backoff;
@@ -46,8 +45,6 @@ const STALLED: Duration = Duration::from_secs(10);
 const EARLY_MIN: Duration = Duration::from_secs(1);
 /// How soon a node that is not synced tries another peer. It trades the time to join against load on the seeds.
 const JOIN_RETRY: Duration = Duration::from_millis(250);
-/// How often a new node syncs with its first peer, which in a mass start is still learning of the others.
-const SETTLING_INTERVAL: Duration = Duration::from_millis(400);
 /// The most vector entries accepted per exchange; no honest peer needs more.
 const ENTRIES_MAX: usize = 1 << 18;
 /// The most ranges of refused dots per exchange, which bounds their memory.
@@ -109,7 +106,7 @@ impl PushPull {
     fn open(&mut self, cx: &mut Context, peer: &NodeId) -> Option<StreamId> {
         let outbound = || self.exchanges.values().filter(|exchange| !exchange.inbound);
         let is_running = outbound().any(|exchange| exchange.peer == *peer);
-        if is_running || outbound().count() >= limits::EXCHANGES_MAX || self.is_link_full(cx.io.entered) {
+        if is_running || outbound().count() >= limits::EXCHANGES_MAX {
             return None;
         }
         self.last_stream += 2;
@@ -215,8 +212,7 @@ impl Protocol {
         let alone = self.cx.members.live() <= 1;
         self.check_synced(); // an awaited peer may have died
         let synced = self.sync_state.is_synced();
-        let next =
-            if synced || alone { regular_interval(&self.cx, interval) } else { JOIN_RETRY.min(interval) };
+        let next = if synced || alone { interval } else { JOIN_RETRY.min(interval) };
         let jitter = self.cx.io.jitter(next / 8);
         self.cx.io.timers.set(Timer::PushPull, self.cx.now.time + next - next / 16 + jitter);
         if self.swim.leave.has_begun() {
@@ -227,13 +223,8 @@ impl Protocol {
         }
         // The initial sync needs distinct peers.
         let except = if synced { BTreeSet::new() } else { self.bootstrap.needless(self.cx.now) };
-        let settled = synced && next == interval;
-        let peer = if !synced || settled {
-            let part = if settled { self.cx.part_to_compare_with() } else { 0..self.cx.members.ring().len() };
-            self.cx.members.some_alive_within(&mut self.cx.io.rng, part, 1, &except).pop()
-        } else {
-            self.swim.dials.first_peer(&self.cx.members).cloned()
-        };
+        let part = if synced { self.cx.part_to_compare_with() } else { 0..self.cx.members.ring().len() };
+        let peer = self.cx.members.some_alive_within(&mut self.cx.io.rng, part, 1, &except).pop();
         let Some(peer) = peer else { return };
         if synced && self.spreader.in_transit.separates(&self.cx, &peer) {
             return;
@@ -321,12 +312,6 @@ impl Protocol {
     pub(super) fn has_purges(&self) -> bool {
         !self.sync_state.purges.is_empty()
     }
-}
-
-/// The interval between periodic exchanges, which is shorter while this node is new.
-fn regular_interval(cx: &Context, configured: Duration) -> Duration {
-    let settling = is_settling(cx.members.me(), cx.now) && cx.members.live() > 1;
-    if settling { configured.min(SETTLING_INTERVAL) } else { configured }
 }
 
 fn restart_stall_timer(cx: &mut Context, stream: StreamId) {

@@ -85,9 +85,7 @@ impl Protocol {
             && (!self.swim.leave.has_begun() || self.cx.members.is_last_source(&self.sync_state))
             && self.cx.members.is_live(peer);
         let is_full = inbound.count() >= limits::EXCHANGES_MAX;
-        // The peer's vectors would take bandwidth from the initial sync, and this node has little to give yet.
-        let is_busy = !self.sync_state.is_synced() && self.sync.is_link_full(self.cx.io.entered);
-        if !is_welcome || is_busy || is_full && !self.sync.end_longest(&mut self.cx) {
+        if !is_welcome || is_full && !self.sync.end_longest(&mut self.cx) {
             self.cx.io.counters.exchanges_refused += 1;
             self.cx.io.outputs.push_back(Output::Reset { stream });
             return;
@@ -212,10 +210,7 @@ impl Protocol {
         let backlog_age =
             self.spreader.backlog_since(&exchange.peer).map(|since| self.cx.now.time.since(since));
         let was_caught = !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
-        let is_overtaken = exchange.inbound
-            && self.sync_state.is_synced()
-            && self.spreader.in_transit.has_just_separated(&self.cx, &exchange.peer);
-        if !exchange.unsynced && (was_caught || is_overtaken) {
+        if !exchange.unsynced && was_caught {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if last {
             self.make_plan(stream);

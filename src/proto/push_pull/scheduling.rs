@@ -41,8 +41,6 @@ pub(super) struct Transfer {
     received_at: Option<Time>,
     /// When the transport last reported that the peer takes a long delta.
     sending_at: Option<Time>,
-    /// The best average rate at the start of a trial, while the link was not divided yet.
-    rate_alone: u64,
     /// The end of the pause after a trial that another peer has lost.
     next_trial: Option<Time>,
 }
@@ -83,7 +81,7 @@ impl Protocol {
 
 impl PushPull {
     /// Returns the exchange that may send its wants now. If all must wait, it sets the timer for the next check.
-    fn take_turn(&mut self, io: &mut Io) -> Option<StreamId> {
+    fn take_turn(&self, io: &mut Io) -> Option<StreamId> {
         let now = io.entered;
         let source = self.slow_source(now);
         // A second stream from the same peer would be no faster.
@@ -103,15 +101,7 @@ impl PushPull {
             io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
             return None;
         }
-        for exchange in self.exchanges.values_mut() {
-            exchange.progress.rate_alone = exchange.best_rate(now);
-        }
         Some(stream)
-    }
-
-    /// Whether a trial has shown that a running transfer takes all the bandwidth that there is.
-    pub(super) fn is_link_full(&self, now: Time) -> bool {
-        self.exchanges.values().any(|exchange| exchange.has_won_trial(now))
     }
 
     /// The exchange that was asked first among those that deliver, if it is slow.
@@ -137,7 +127,7 @@ impl PushPull {
         if rival.fetched_for(now) < TRIAL {
             return;
         }
-        let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.best_rate(now));
+        let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.rate(now));
         let first = source.stream;
         let second = rival.stream;
         let age = source.fetched_for(now);
@@ -223,9 +213,5 @@ impl Exchange {
     fn rate(&self, now: Time) -> u64 {
         let rate = (self.progress.received() as u128 * 1_000).checked_div(self.fetched_for(now).as_millis());
         rate.map_or(0, |rate| u64::try_from(rate).unwrap_or(u64::MAX))
-    }
-
-    fn best_rate(&self, now: Time) -> u64 {
-        self.progress.rate_alone.max(self.rate(now))
     }
 }

@@ -44,7 +44,7 @@ fn broadcast(fleet: &mut BTreeMap<NodeId, Protocol>) -> (BTreeSet<NodeId>, u64) 
         |fleet: &BTreeMap<NodeId, Protocol>| fleet.values().map(|core| core.counters().handoffs).sum::<u64>();
     let before = handoffs(fleet);
     let first = fleet.first_key_value().unwrap().0.clone();
-    let value = Value::encode(&1).unwrap();
+    let value = Value::encode(&"x".repeat(2_000)).unwrap(); // too long for second copies
     let origin = fleet.get_mut(&first).unwrap();
     origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
     let mut waiting = vec![first];

@@ -84,6 +84,18 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
 }
 
 #[test]
+fn a_slow_seed_does_not_hold_up_a_joiner_that_knows_no_other() {
+    seeds(0..4, |world| {
+        let nodes = storing(world, 3, 8_000, 500_000);
+        world.set_bandwidth(&nodes[0], Some(RATE));
+        let joiner = join(world, None);
+        world.crash(&joiner);
+        world.restart_with(&joiner, vec![world.address_of(&nodes[0])]);
+        until_synced(world, &joiner, secs(8));
+    });
+}
+
+#[test]
 fn small_records_arrive_before_large_ones_of_any_type() {
     seeds(0..3, |world| {
         let nodes = storing(world, 2, LARGE, 2 * LARGE);

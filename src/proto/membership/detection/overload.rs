@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::proto::{Member, Members, Time};
 
-/// The most that a late wake-up delays anything, and the shortest time for which a sign of overload counts.
-const WAKEUP_MAX: Duration = Duration::from_millis(750);
+/// The shortest time for which a sign of overload counts.
+const LASTS_MIN: Duration = Duration::from_millis(750);
 /// An ack that takes this much longer than two of the path's shortest round trips has waited in a queue.
 const QUEUED: Duration = Duration::from_millis(50);
 /// The most that slow acks delay anything. Gossip repairs losses meanwhile.
@@ -25,10 +25,6 @@ pub(in crate::proto) struct Overload {
 }
 
 impl Overload {
-    pub(in crate::proto::membership) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
-        self.raise((late * 4).min(WAKEUP_MAX), now);
-    }
-
     /// Takes the time that an ack took, before the path's estimate includes it.
     pub(in crate::proto::membership) fn note_ack(
         &mut self,
@@ -58,7 +54,7 @@ impl Overload {
 
     fn raise(&mut self, delay: Duration, now: Time) {
         if delay >= self.delay(now) {
-            self.delay = Some((delay, now + delay.max(WAKEUP_MAX)));
+            self.delay = Some((delay, now + delay.max(LASTS_MIN)));
         }
     }
 
@@ -73,14 +69,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overload_takes_two_slow_peers_or_a_late_wakeup_and_then_passes() {
+    fn overload_takes_two_slow_peers_and_then_passes() {
         let (mut overload, ms) = (Overload::default(), Duration::from_millis);
         for (peer, queued, delay) in [("a", 900, 0), ("a", 900, 0), ("b", 100, 400)] {
             overload.note_slow_ack(&NodeId::new(peer).unwrap(), ms(queued), Time::ZERO);
             assert_eq!(overload.delay(Time::ZERO), ms(delay));
         }
-        overload.note_late_wakeup(ms(60_000), Time::ZERO);
-        assert_eq!(overload.delay(Time::ZERO), WAKEUP_MAX);
-        assert_eq!(overload.delay(Time::ZERO + WAKEUP_MAX), ms(0));
+        assert_eq!(overload.delay(Time::ZERO + LASTS_MIN), ms(0));
     }
 }

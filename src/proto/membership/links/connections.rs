@@ -18,8 +18,8 @@ use crate::{NodeId, NodeStatus};
 const DIAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 /// The longest that this spread delays a first dial.
 const DIAL_SPREAD_MAX: Duration = Duration::from_secs(2);
-/// The node with the greater id waits this long for the other to dial.
-const DIAL_WAIT: Duration = Duration::from_secs(1);
+/// The base of the back-off after failed dials.
+const DIAL_BACK_OFF: Duration = Duration::from_secs(1);
 /// The longest back-off after failed dials. It bounds how long a member that is reachable again stays unconnected.
 const DIAL_BACK_OFF_MAX: Duration = Duration::from_secs(60);
 
@@ -38,8 +38,6 @@ pub(in crate::proto) struct Dials {
     links: usize,
     due: VecDeque<NodeId>,
     running: SmallMap<NodeId, Time>,
-    /// The first peer that this node was connected to.
-    first_peer: Option<NodeId>,
 }
 
 impl Dials {
@@ -48,7 +46,6 @@ impl Dials {
         let id = &member.body.node_id;
         self.links -= usize::from(member.linked);
         self.due.retain(|due| due != id);
-        self.first_peer.take_if(|first| first == id);
     }
 
     /// Marks a member as connected, and cancels its planned dial.
@@ -63,9 +60,6 @@ impl Dials {
             member.refuses = false;
         });
         cx.io.timers.clear(&Timer::Dial(peer.clone()));
-        if self.first_peer.is_none() {
-            self.first_peer = Some(peer.clone());
-        }
     }
 
     fn note_disconnected(&mut self, members: &mut Members, peer: &NodeId) {
@@ -80,13 +74,6 @@ impl Dials {
     /// The number of connected members.
     pub(in crate::proto) fn links(&self) -> usize {
         self.links
-    }
-
-    /// The first peer, while connected. When many nodes start together, it is a seed that is connected to most.
-    pub(in crate::proto) fn first_peer(&self, members: &Members) -> Option<&NodeId> {
-        self.first_peer
-            .as_ref()
-            .filter(|id| members.get(id).is_some_and(|member| member.linked && member.is_live()))
     }
 
     /// Whether a dial to a member is planned or running.
@@ -111,9 +98,8 @@ impl Swim {
             return;
         };
         let back_off = match member.failed_dials {
-            0 if cx.members.my_id() < id => Duration::ZERO,
-            0 => DIAL_WAIT,
-            failed => backoff::after(failed, DIAL_WAIT, DIAL_BACK_OFF_MAX),
+            0 => Duration::ZERO,
+            failed => backoff::after(failed, DIAL_BACK_OFF, DIAL_BACK_OFF_MAX),
         };
         let peers = if cx.is_meshed() { cx.members.live() } else { cx.config.kept_connections };
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);

@@ -125,7 +125,6 @@ impl Protocol {
             notes.signed_types = hello.signed;
         });
         self.swim.indirect.end(&mut self.cx.members, peer);
-        self.on_member(peer, MemberChange::Connected);
         self.hear(peer);
         self.swim.port_tests.plan(&mut self.cx, peer);
         if !self.cx.is_starting(&self.sync_state) {

@@ -16,11 +16,9 @@ use crate::{
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path that has returned is
 /// found within a minute.
 const REFRESH: Duration = Duration::from_secs(30);
-/// The shortest interval between a sweep's probes of a member that has no path. Each asks up to twelve helpers.
-const SEARCH_EVERY_MS: u64 = 5_000;
 /// The most helpers remembered per path. Two spare ones let a hand-off be retried without a new probe.
 const HELPERS_MAX: usize = 3;
-/// The most members that a new path or a sweep has probed at once, which bounds the burst of indirect pings.
+/// The most members that a new path has probed at once, which bounds the burst of indirect pings.
 const FOLLOW_UPS_MAX: usize = 8;
 /// Members that were heard before only fill the follow-ups up to this number, because heavy loss makes paths too.
 const FOLLOW_UPS_MIN: usize = 2;
@@ -68,13 +66,6 @@ impl IndirectPaths {
         path.helpers.push(path.awaited.swap_remove(at));
         path.helpers.truncate(HELPERS_MAX);
         true
-    }
-
-    /// Puts a helper that has missed a hand-off last, so that further hand-offs do not wait for it too.
-    pub(in crate::proto) fn demote_helper(&mut self, id: &NodeId) {
-        for path in self.paths.values_mut() {
-            path.helpers.cold_sort_by_key(|helper| helper == id);
-        }
     }
 
     /// Ends the path to a member, if it has one.
@@ -138,20 +129,12 @@ impl IndirectPaths {
         distinct(ids.flat_map(|id| self.helpers_of(members, id)), HELPERS_MAX)
     }
 
-    /// The helpers that lead into a part of one zone, the best first. Empty if nothing suggests that it needs any.
+    /// The helpers that lead into a part of one zone, the best first. Empty if no member there has a path.
     pub(in crate::proto) fn helpers_into(&self, cx: &Context, nodes: &[RingPlace]) -> Vec<NodeId> {
         if !self.has_paths() {
             return Vec::new();
         }
-        let Some(first) = nodes.first() else { return Vec::new() };
-        let rows = || nodes.iter().filter_map(|at| cx.members.get(&at.node_id));
-        // In a full mesh, a member without a connection is new or has not been probed yet.
-        let is_likely = || {
-            cx.is_meshed()
-                && rows().all(|member| !member.linked)
-                && (first.zone != cx.members.me().body.zone || self.has_paths_into_own_zone(&cx.members))
-        };
-        if rows().any(|member| member.indirect) || is_likely() {
+        if nodes.iter().filter_map(|at| cx.members.get(&at.node_id)).any(|member| member.indirect) {
             self.helpers_of_any(&cx.members, nodes.iter().map(|at| &at.node_id))
         } else {
             Vec::new()
@@ -241,7 +224,7 @@ impl Protocol {
         }
     }
 
-    /// Probes old paths again, and some members that are alive although neither dials nor probes reach them.
+    /// Probes old paths again.
     pub(in crate::proto) fn sweep_paths(&mut self) {
         let now = self.cx.now;
         self.swim.indirect.forward_limit.sweep(now.time);
@@ -252,16 +235,6 @@ impl Protocol {
             } else {
                 self.swim.indirect.end(&mut self.cx.members, &id);
             }
-        }
-        let is_due = |member: &Member| {
-            member.notes().probed.is_none_or(|(_, ms)| now.wall_ms.abs_diff(ms) >= SEARCH_EVERY_MS)
-        };
-        let lacking = self
-            .cx
-            .members
-            .ids_where(|m| m.is_alive_but_unreached() && !m.refuses && is_due(m) && self.lacks_path(m));
-        for id in lacking.iter().take(FOLLOW_UPS_MAX) {
-            self.probe_now(id);
         }
     }
 

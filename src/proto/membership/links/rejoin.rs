@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use crate::proto::membership::Swim;
-use crate::proto::{Context, Member, Members, Output, PathReports, Protocol, RingPlace, Timer};
+use crate::proto::{Context, Member, Members, Output, Protocol, RingPlace, Timer};
 use crate::wire::CloseCode;
 use crate::{NodeId, NodeStatus, util::cold::ColdSort as _};
 
@@ -53,7 +53,7 @@ impl Swim {
 
 impl Protocol {
     /// Dials a member that has recently gone missing, and schedules the next round.
-    pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId, paths: PathReports<'_>) {
+    pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId) {
         if self.swim.leave.has_begun() {
             return;
         }
@@ -78,10 +78,7 @@ impl Protocol {
         }
         // A member that left is still shutting down while its connection is open.
         let is_leaving = status == NodeStatus::Left && linked;
-        // A new connection would lose what waits in one that works, and its handshake would lengthen the queue.
-        let recently = self.cx.now.time.since(member.since).min(EVERY);
-        let is_working = member.is_live() && paths(id).is_some_and(|path| path.since_ack < recently);
-        if !is_leaving && !is_working {
+        if !is_leaving {
             self.cx.io.outputs.push_back(Output::DialMissing { to: id.clone(), address });
         }
         match status {

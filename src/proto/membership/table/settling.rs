@@ -18,7 +18,7 @@ const SETTLING_MS: u64 = 4_000;
 const STABLE_FOR: Duration = Duration::from_secs(1);
 
 /// Whether a member has just started. An epoch far in the future was raised, and says nothing about the start.
-pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
+fn is_settling(member: &Member, now: Now) -> bool {
     now.wall_ms.abs_diff(member.body.epoch) < SETTLING_MS
 }
 

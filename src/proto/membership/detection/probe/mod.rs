@@ -261,7 +261,7 @@ impl Protocol {
         let now = self.cx.now;
         let swim = &mut self.swim;
         self.cx.io.counters.late_wakeups += 1;
-        swim.timeouts.note_late_wakeup(late, now.time);
+        swim.timeouts.awareness.note_late_wakeup();
         swim.isolation.note_heard(swim.isolation.heard().max(now.time));
         swim.prober.cancel_probes(&mut self.cx.io, |_| true);
         swim.checks.postpone(&mut self.cx.io, &mut swim.prober, now.time + self.cx.config.ping_interval);
