@@ -102,6 +102,7 @@ impl FarDials {
     pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
         // Zones may be close together, so a zone alone does not slow the search for a node that is starting.
         self.is_far(address).unwrap_or_else(|| {
+            // Without zones, a far host is the only sign that an unknown one may be far too.
             let knows_far_host = lock(&self.hosts).values().any(|is_far| *is_far);
             self.has_zone && !is_brief(patience) || knows_far_host || self.end_of_pause(address).is_some()
         })

@@ -32,6 +32,7 @@ impl Protocol {
                 self.lose_exchanges_with(id);
                 self.spreader.hurry_handoffs_to(&mut self.cx, id);
             }
+            // A healed partition would otherwise wait a second or more for settled digests.
             MemberChange::Returned => self.begin_exchange(id),
             MemberChange::EpochWithdrawn => self.gossip.forget(id),
             MemberChange::Removed => {

@@ -231,6 +231,7 @@ impl Running {
         self.choose_address(None);
     }
 
+    /// Chooses again for a new peer. A node without seeds has no other hint of the network that its peers use.
     pub(in crate::driver) fn note_peer_at(&self, remote: SocketAddr) {
         let from = source(self.bound.ip(), remote);
         if from.is_some_and(|from| is_routable(from) && from != self.advertised().ip()) {

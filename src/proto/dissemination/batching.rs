@@ -60,6 +60,7 @@ impl Batcher {
     }
 
     /// Whether urgent records may go ahead of the flush, which they do at most once per `BATCH_TIME`.
+    /// An opened circuit would otherwise wait behind a flood of tracked flows.
     fn may_flush_urgent(&self, store: &Store, pending: usize, now: Time) -> bool {
         store.next_lane() == Some(SendLane::Urgent)
             && self.flushed_urgent.is_none_or(|flushed| now.since(flushed) >= BATCH_TIME)

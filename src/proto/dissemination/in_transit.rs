@@ -14,7 +14,7 @@ use crate::{NodeId, StateType, util::small_map::SmallMap};
 /// The interval between notices for one range.
 const EVERY: Duration = Duration::from_secs(1);
 /// The time for which a notice holds. It outlasts one that is lost.
-const HOLDS: Duration = Duration::from_secs(3);
+const HOLDS: Duration = EVERY.saturating_mul(3);
 /// The most ranges with a notice. It also bounds the notices a second in the whole cluster.
 const SPANS_MAX: usize = 16;
 /// Notices are obeyed for this long, and then ignored for `REST`. So neither a liar nor a lasting overload ends repairs.

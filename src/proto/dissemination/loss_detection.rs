@@ -62,6 +62,7 @@ impl Protocol {
         // Relays within a site announce no backlog, since under overload they all would.
         let is_announcer = handoff.batch.has_local_writes || self.cx.members.is_far(&handoff.to);
         let may_announce = is_announcer && self.spreader.streams.is_long(&handoff.to);
+        // A large value is overdue so late that gossip would have fetched it again.
         if may_announce && len > LARGE {
             self.spreader.announce_transit(&mut self.cx, &handoff.span);
         }

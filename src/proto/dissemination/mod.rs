@@ -119,7 +119,7 @@ pub(super) struct Spreader {
     batcher: Batcher,
     last_handoff: u64,
     handoffs: BTreeMap<u64, Handoff>,
-    /// Invariant: the number of `handoffs` with `is_backlog`.
+    /// The number of `handoffs` with `is_backlog`.
     backlogged: usize,
     streams: RelayStreams,
     pub(super) in_transit: InTransit,
@@ -142,6 +142,10 @@ impl Spreader {
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
+        debug_assert_eq!(
+            self.backlogged,
+            self.handoffs.values().filter(|handoff| handoff.is_backlog).count()
+        );
         self.polls.sweep(now);
         self.retries.sweep(now);
         self.seen.sweep(now);

@@ -69,6 +69,7 @@ impl Spreader {
 /// Whether a range needs no hand-offs, given the ranges of its batch that this node has served.
 fn is_served(span: &Span, before: &[Span]) -> bool {
     // A part of an earlier range may return on a detour, so the first few are served again.
+    // Later ones come from retries upstream, and would multiply the copies in an overloaded overlay.
     let covers = |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
     is_repeated(span, before) || before.len() >= SPANS_RETRIED && before.iter().any(covers)
 }

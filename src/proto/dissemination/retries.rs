@@ -66,6 +66,7 @@ impl Retries {
     }
 
     /// Forgets a timed-out hand-off whose ack has come after all, and returns its round trip if that is a valid sample.
+    /// Without such samples, a sudden delay would make every further hand-off time out too.
     fn on_late_ack(
         &mut self,
         from: &NodeId,
@@ -94,7 +95,7 @@ impl Spreader {
         streamed.map(|(_, (sent, _))| *sent).min()
     }
 
-    /// Times out the hand-offs to a disconnected peer at once.
+    /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its range.
     pub(in crate::proto) fn hurry_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
         self.streams.clear(peer);
         for (number, _) in self.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
@@ -227,6 +228,7 @@ impl Protocol {
         self.spreader.await_ack(&mut self.cx.io, number, handoff);
     }
 
+    /// Probes a silent relay ahead of its turn, which finds a path that a NAT has dropped or that works only one way.
     pub(super) fn probe_silent(&mut self, id: &NodeId) {
         let cx = &self.cx;
         let heard =

@@ -18,7 +18,7 @@ pub(super) struct RelayStreams(SmallMap<NodeId, RelayStream>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RelayStream {
     sent: u64,
-    /// Nothing up to here is awaited any more. Invariant: at most `sent`.
+    /// Nothing up to here is awaited any more.
     passed: u64,
     /// The hand-offs that refer to this stream. Without any, it has no backlog.
     awaited: usize,
@@ -30,6 +30,7 @@ pub(super) struct RelayStream {
 
 impl RelayStream {
     pub(super) fn backlog(&self) -> usize {
+        debug_assert!(self.passed <= self.sent);
         usize::try_from(self.sent - self.passed).unwrap_or(usize::MAX)
     }
 }

@@ -79,6 +79,10 @@ impl Protocol {
     /// Forgets members that have been gone for `dead_node_reclaim`, and stale bookkeeping.
     pub(super) fn sweep_membership(&mut self) {
         let now = self.cx.now;
+        debug_assert_eq!(
+            self.swim.dials.links(),
+            self.cx.members.others().filter(|(_, member)| member.linked).count()
+        );
         let reclaim = self.cx.config.dead_node_reclaim;
         let gone =
             self.cx.members.ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);

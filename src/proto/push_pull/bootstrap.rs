@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::proto::membership::links::{rejoin::REDIALLED_FOR, seeds::Seeds};
+use crate::proto::membership::links::{
+    rejoin::{self, REDIALLED_FOR},
+    seeds::Seeds,
+};
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
@@ -11,7 +14,7 @@ use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap}
 /// Full exchanges with synced peers needed, if there are that many.
 const PEERS: usize = 2;
 /// Former peers dial within a second of the start (`rejoin`), so after three none will.
-const FOUNDING_WAIT: Duration = Duration::from_secs(3);
+const FOUNDING_WAIT: Duration = rejoin::EVERY.saturating_mul(3);
 /// The wait after a join, since the rest of the cluster may reconnect through the newcomer.
 const NEWCOMER: Duration = Duration::from_secs(2);
 /// Caps the wait for newcomers: a fleet may take minutes to start.

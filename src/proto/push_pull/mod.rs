@@ -251,6 +251,7 @@ impl Protocol {
     }
 
     /// Starts an exchange on a new connection if this node is unsynced or wants one. On first contact the smaller id does.
+    /// Two synced clusters that meet would otherwise wait for digests, which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
         let is_wanted = !self.cx.is_meshed()
             && self.cx.members.get(peer).is_some_and(|m| self.cx.now.time < m.notes().early_sync.0);

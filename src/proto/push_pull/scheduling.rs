@@ -84,7 +84,7 @@ impl PushPull {
     fn take_turn(&self, io: &mut Io) -> Option<StreamId> {
         let now = io.entered;
         let source = self.slow_source(now);
-        // A second stream from the same peer would be no faster.
+        // A second stream from the same peer would be no faster, and a slow seed would win every trial against itself.
         let is_repeated = |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
         let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
         let first = waiting.map(|it| (is_repeated(it), it.asks_from.max(now), it.stream)).min();

@@ -7,7 +7,7 @@ const SCORE_MAX: u32 = 8;
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Awareness {
     score: u32,
-    /// The score without late wake-ups. Invariant: at most `score`.
+    /// The score without late wake-ups.
     missed: u32,
 }
 
@@ -24,6 +24,7 @@ impl Awareness {
     /// By how much to stretch the period. Late wake-ups do not count: they cancel the probes that they spoil, and with
     /// long periods a busy moment would slow detection for most of a minute.
     pub(super) fn period_factor(&self) -> u32 {
+        debug_assert!(self.missed <= self.score);
         self.missed + 1
     }
 

@@ -186,6 +186,7 @@ impl Protocol {
             self.ping(neighbour, PingPurpose::CheckNeighbour(suspect.clone()), None);
         }
         let mut wait = self.cx.config.ping_timeout;
+        // Measured paths need less than the ping timeout, which would add half a second to each detection.
         if is_direct && !is_early && neighbours.is_empty() {
             let for_ack = |id| self.swim.timeouts.for_ack(&self.cx, id);
             wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));

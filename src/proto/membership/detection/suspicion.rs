@@ -69,6 +69,7 @@ impl Suspicion {
     }
 
     /// Counts an earlier accusation that this node only forwarded, unless it is older than any suspicion gets.
+    /// A node that heard the suspect last thus declares it dead together with the others.
     pub(crate) fn note_forwarded(&mut self, at: Time) {
         if self.since.since(at) < self.max {
             self.accused = at;

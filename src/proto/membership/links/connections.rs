@@ -34,7 +34,7 @@ const DIAL_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Dials {
-    /// Invariant: the number of members whose `linked` is set.
+    /// The number of members whose `linked` is set.
     links: usize,
     due: VecDeque<NodeId>,
     running: SmallMap<NodeId, Time>,
@@ -218,6 +218,7 @@ impl Protocol {
     }
 
     /// Handles a member that only indirect pings reached: probes again the first time, redials the second.
+    /// After a cut between two sites, the next scheduled probe would find the path through a hub seconds later.
     pub(in crate::proto) fn check_connection(&mut self, id: &NodeId) {
         let missed = self.cx.members.get(id).is_some_and(|member| member.missed);
         self.cx.members.note(id, |member| member.missed = true);

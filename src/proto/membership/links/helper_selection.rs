@@ -64,6 +64,7 @@ impl Swim {
 }
 
 /// Picks a connected member of each zone but this node's and that of a remote member.
+/// Without these helpers, a cut between two sites causes suspicions although a third reaches both.
 fn one_of_each_third_zone(rng: &mut fastrand::Rng, members: &mut Members, place: &RingPlace) -> Vec<NodeId> {
     if place.zone == members.me().body.zone {
         return Vec::new();

@@ -216,7 +216,7 @@ impl Protocol {
             && !self.swim.prober.is_probing(id)
     }
 
-    /// Probes a member after the first dial that got no answer.
+    /// Probes a member after the first dial that got no answer, so that a new spoke finds its paths at once.
     pub(super) fn look_for_path(&mut self, id: &NodeId) {
         let is_due = |member: &Member| member.failed_dials == 1 && !member.linked && self.lacks_path(member);
         if self.cx.members.get(id).is_some_and(is_due) {

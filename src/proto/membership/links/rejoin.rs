@@ -11,7 +11,7 @@ use crate::{NodeId, NodeStatus, util::cold::ColdSort as _};
 /// Roughly the time that a process needs to restart.
 const FIRST: Duration = Duration::from_millis(50);
 /// The interval between rounds of dials to a missing member. It bounds how long a restarted member stays alone.
-const EVERY: Duration = Duration::from_secs(1);
+pub(in crate::proto) const EVERY: Duration = Duration::from_secs(1);
 /// How long all members dial a missing one. After that it is *absent*, and only its ring successors dial it.
 pub(crate) const REDIALLED_FOR: Duration = Duration::from_secs(60);
 /// The members that dial per round, cluster-wide: a thousand would keep the member from starting.

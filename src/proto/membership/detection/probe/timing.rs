@@ -50,6 +50,7 @@ impl Turns {
             None => cx.now.time + cx.config.ping_interval * periods,
         };
         cx.io.timers.set(Timer::Period, next);
+        debug_assert!(self.expected.is_some() || cx.io.timers.at(&Timer::ExpectedPing).is_none());
         if self.expected.is_none() {
             self.expect_next_ping(cx, timeouts);
         }
