@@ -210,7 +210,7 @@ impl Walk {
     fn open_folder(&mut self, name: &OsStr, flags: OFlags) -> io::Result<()> {
         let mut opened = fs::openat(&self.folder, name, flags, Mode::empty());
         if self.creates_folders && matches!(opened, Err(Errno::NOENT)) {
-            match fs::mkdirat(&self.folder, name, mode_of(0o777)) {
+            match fs::mkdirat(&self.folder, name, mode_of(0o775)) {
                 Ok(()) | Err(Errno::EXIST) => opened = fs::openat(&self.folder, name, flags, Mode::empty()),
                 Err(error) => return Err(error.into()),
             }
