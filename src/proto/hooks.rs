@@ -1,6 +1,7 @@
 //! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`, `membership`, `store`,
 //! and each calls those after it. Where a lower room has news for a higher one, it calls a hook, which holds no rule.
 
+use crate::proto::records::forgotten;
 use crate::proto::{Protocol, records::path::RecordPath};
 use crate::wire::{Digests, Packet, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
@@ -38,6 +39,7 @@ impl Protocol {
             MemberChange::Removed => {
                 self.spreader.forget(id);
                 self.gossip.forget(id);
+                forgotten::drop_ordered(self); // the order may have come first
             }
         }
     }

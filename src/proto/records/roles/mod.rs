@@ -132,9 +132,7 @@ impl Protocol {
         self.settle_orphans();
         if self.cx.config.roles.is_enforcing() {
             for forget in orders_to_forget(&self.store) {
-                if self.forget_member(&forget) {
-                    forgotten::drop_ordered(self);
-                }
+                self.forget_member(&forget);
             }
         }
         if let Some((of, key, value, options)) = self.guard.setting_to_publish(&self.cx)
