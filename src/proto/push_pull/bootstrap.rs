@@ -7,6 +7,7 @@ use crate::proto::membership::links::{
     rejoin::{self, REDIALLED_FOR},
     seeds::Seeds,
 };
+use crate::proto::records::forgotten;
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
@@ -201,6 +202,7 @@ impl Protocol {
             self.cx.send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
         }
         self.write_deferred();
+        forgotten::drop_ordered(self);
         self.cx.io.outputs.push_back(Output::Synced { peers });
         self.cx.event_data(EventKind::Synced, None, EventData::Synced { peers });
         let jitter = self.cx.io.jitter(self.cx.config.push_pull_interval);

@@ -73,3 +73,17 @@ fn registers_outlast_their_member_until_an_operator_forgets_it() {
     assert!(forget(&mut world, &nodes[0], &nodes[3]).is_err(), "nothing is left to forget");
     assert!(forget(&mut world, &nodes[0], &nodes[1]).is_err(), "it is alive");
 }
+
+#[test]
+fn a_node_that_restarts_from_its_state_file_is_synced_without_the_forgotten_registers() {
+    let (mut world, nodes) = with_notes();
+    let file = world.state_file(&nodes[2]);
+    world.leave(&nodes[2]);
+    world.leave(&nodes[3]);
+    world.run(secs(3));
+    forget(&mut world, &nodes[0], &nodes[3]).unwrap();
+    world.run(secs(1));
+    world.restart_from(&nodes[2], &file);
+    world.run_until(secs(10), |world| world.process(&nodes[2]).core.is_synced());
+    assert!(all_count(&world, &nodes[..3], 3));
+}
