@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use axum::{Router, extract::ConnectInfo, routing::get};
 use phalanx::{
-    lb::{LimitLayer, Limits, Rate, client_key},
+    lb::limits::{LimitLayer, Limits, Rate, client_key},
     testing::TestCluster,
 };
 use tokio::net::TcpListener;

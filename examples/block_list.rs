@@ -11,7 +11,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Router, body::Body, http::StatusCode};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use phalanx::{Cluster, Config, Map, NodeId, certs::Authority, lb::client_key, state::WriteOptions};
+use phalanx::{Cluster, Config, Map, NodeId, certs::Authority, lb::limits::client_key, state::WriteOptions};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};

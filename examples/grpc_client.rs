@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use hyper::{Request, Response, body::Incoming};
 use hyper_util::client::legacy::connect::HttpConnector;
-use phalanx::lb::{Fleet, Http2Client, Pool, PoolBody};
+use phalanx::lb::Fleet;
+use phalanx::lb::pool::{Http2Client, Pool, PoolBody};
 use phalanx::{Cluster, Config};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 use tokio::time::timeout;

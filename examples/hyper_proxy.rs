@@ -21,8 +21,9 @@ use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use phalanx::lb::{Fleet, Http2Client, Picked, Pool, PoolBody, UpstreamError};
-use phalanx::lb::{LimitLayer, LimitRules, Limits, client_key};
+use phalanx::lb::Fleet;
+use phalanx::lb::limits::{LimitLayer, LimitRules, Limits, client_key};
+use phalanx::lb::pool::{Http2Client, Picked, Pool, PoolBody, UpstreamError};
 use phalanx::{Cluster, Config};
 use tokio::net::{TcpListener, TcpStream};
 #[cfg(unix)]

@@ -19,8 +19,11 @@ use phalanx::{
     Cluster, Config, NodeId,
     certs::Authority,
     lb::{
-        CircuitBreakers, CircuitState, Conntrack, ConntrackRules, Counters, Drain, DrainState, Drains, Flow,
-        FlowKey, Health, HealthStatus, HealthTable,
+        Counters,
+        circuit::{CircuitBreakers, CircuitState},
+        conntrack::{Conntrack, ConntrackRules, Flow, FlowKey},
+        drain::{Drain, DrainState, Drains},
+        health::{Health, HealthStatus, HealthTable},
     },
 };
 

@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::join_all;
 use phalanx::{
     Cluster, Error,
-    lb::{Backend, Drain, Fleet, Pool},
+    lb::{Backend, Fleet, drain::Drain, pool::Pool},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

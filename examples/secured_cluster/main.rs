@@ -11,7 +11,7 @@
 //! The program to copy is `examples/secured_node.rs`.
 //!
 //! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], and `balancer.rs` adds a
-//! [`phalanx::lb::Pool`] to it. `certificates.rs` makes the authority, the identities and the configuration
+//! [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities and the configuration
 //! files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the acts, and `backend.rs` is the server
 //! behind the pool. The rest (`fleet.rs`, `notes.rs`, `report.rs`, `options.rs`) starts processes, hears them
 //! and prints.

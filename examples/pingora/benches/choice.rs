@@ -11,7 +11,7 @@ use std::sync::{Barrier, Mutex};
 use std::task::{Context, Waker};
 use std::{future::ready, hint::black_box, pin::pin, thread, time::Instant};
 
-use phalanx::lb::{Backend, Drain, Fleet, Pool};
+use phalanx::lb::{Backend, Fleet, drain::Drain, pool::Pool};
 use phalanx::{Cluster, Config, NodeId, certs::Authority};
 use pingora::lb::LoadBalancer;
 use pingora::lb::selection::{Consistent, RoundRobin};

@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use phalanx::lb::{self, Fleet, Picked, Pool};
+use phalanx::lb::pool::{Picked, Pool};
+use phalanx::lb::{self, Fleet, limits};
 use phalanx::{Cluster, Config, control};
 use pingora::lb::health_check::{HealthCheck, HttpHealthCheck};
 use pingora::services::{ServiceReadyNotifier, background::BackgroundService, listening::Service};
@@ -16,8 +17,8 @@ const ATTEMPTS_MAX: usize = 3;
 
 struct Proxy {
     pool: Pool,
-    rules: lb::LimitRules,
-    limits: lb::Limits,
+    rules: limits::LimitRules,
+    limits: limits::Limits,
 }
 
 /// A request's current backend, whose drain waits for it, and the backends that have failed it. Pingora drops it after the
@@ -51,14 +52,14 @@ impl ProxyHttp for Proxy {
 
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
         let Self { rules, limits, .. } = self;
-        let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| lb::client_key(at.ip()));
+        let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| limits::client_key(at.ip()));
         let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else { return Ok(false) };
         let rules = rules.applying(&key);
         for dry_run in [false, true] {
             let rules = rules.iter().filter(|(_, rule)| rule.dry_run == dry_run && !rule.is_unlimited());
             let charges: Vec<_> = rules.map(|(name, rule)| rule.charge(name, &key)).collect();
             for decision in limits.check_all(&charges, limits.usual_wait()).await {
-                if let (lb::Decision::Denied { retry_after }, false) = (decision, dry_run) {
+                if let (limits::Decision::Denied { retry_after }, false) = (decision, dry_run) {
                     return refuse(session, retry_after).await.map(|()| true);
                 }
             }
@@ -152,7 +153,7 @@ struct Node {
     cluster: Cluster,
     fleet: Fleet,
     pool: Pool,
-    rules: lb::LimitRules,
+    rules: limits::LimitRules,
 }
 
 #[async_trait]
@@ -208,7 +209,7 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach_with(&cluster, fleet_rules(options)?)?;
     let pool = fleet.pool(values(options, "--pool=").next().unwrap_or("web"));
-    let (rules, limits) = (lb::LimitRules::attach(&cluster)?, lb::Limits::attach(&cluster)?);
+    let (rules, limits) = (limits::LimitRules::attach(&cluster)?, limits::Limits::attach(&cluster)?);
     let proxy = Proxy { pool: pool.clone(), rules: rules.clone(), limits };
     let proxy = pingora::proxy::http_proxy(&server.configuration, proxy);
     let mut proxy = Service::new("proxy".into(), Drainable(Arc::new(proxy)));

@@ -3,7 +3,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use async_trait::async_trait;
-use phalanx::lb::Picked;
+use phalanx::lb::pool::Picked;
 use pingora::{apps::ServerApp, protocols::Stream, server::ShutdownWatch};
 use tokio::sync::mpsc;
 
