@@ -8,10 +8,17 @@ use crate::NodeId;
 use crate::proto::records::path::RecordPath;
 use crate::proto::{Context, EntryKey, Now, Protocol, Ranges, Store, Time};
 use crate::util::cold::ColdSort as _;
+use crate::util::small_map::SmallMap;
 use crate::wire::{DotList, Dots, Packet, kind, limits};
 
 /// Gives the relays time to deliver before a change is gossiped.
 pub(super) const NEWS_AGE: Duration = Duration::from_millis(30);
+/// The wait before a pull from another site. Its digest may have overtaken the records, and a copy is dear on that link.
+const FAR_PULL_WAIT: Duration = Duration::from_secs(1);
+/// The most digests that wait for such a pull.
+const FAR_PULLS_MAX: usize = 64;
+/// The most ranges in each of them.
+const FAR_RANGES_MAX: usize = 1_024;
 /// The most ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
 /// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull brings the rest.
@@ -26,6 +33,8 @@ const OPPOSITE_COUNTS_AS: usize = 2;
 pub(crate) struct Gossip {
     /// Version vector entries that changed since they were last gossiped.
     news: BTreeMap<EntryKey, ChangedEntry>,
+    /// The dots that far peers have announced and this node lacked, with the time to pull them.
+    far_pulls: SmallMap<NodeId, (Time, DotList)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +63,20 @@ impl Gossip {
         }
         let entry = self.news.entry(key).or_insert(ChangedEntry { since: cx.now.time, was_repaired: false });
         entry.was_repaired |= path != RecordPath::Spread;
+    }
+
+    /// Keeps a far peer's digest for later, unless an earlier one waits. A digest is only a hint.
+    fn defer_pull(&mut self, peer: &NodeId, missing: DotList, now: Time) {
+        let ranges: usize = missing.dots.iter().map(|dots| dots.ranges.len()).sum();
+        if self.far_pulls.len() < FAR_PULLS_MAX && ranges <= FAR_RANGES_MAX {
+            self.far_pulls.entry(peer.clone()).or_insert((now + FAR_PULL_WAIT, missing));
+        }
+    }
+
+    fn take_due_pull(&mut self, now: Time) -> Option<(NodeId, DotList)> {
+        let peer = self.far_pulls.iter().find(|(_, (due, _))| *due <= now)?.0.clone();
+        let (_, missing) = self.far_pulls.remove(&peer)?;
+        Some((peer, missing))
     }
 
     fn send_digest(&mut self, cx: &mut Context, store: &Store) {
@@ -139,8 +162,12 @@ impl Protocol {
             return;
         }
         self.repeat_lists();
+        if let Some((peer, list)) = self.gossip.take_due_pull(self.cx.now.time) {
+            let (missing, count) = self.missing_dots(&peer, &list);
+            self.pull(&peer, &missing, count);
+        }
         self.gossip.send_digest(&mut self.cx, &self.store);
-        if !self.gossip.news.is_empty() {
+        if !self.gossip.news.is_empty() || !self.gossip.far_pulls.is_empty() {
             self.cx.plan_gossip();
         }
     }
@@ -148,7 +175,12 @@ impl Protocol {
     /// Pulls the records that a peer's digest shows to be missing.
     pub(in crate::proto) fn on_news(&mut self, from: &NodeId, list: &DotList) {
         let (missing, count) = self.missing_dots(from, list);
-        self.pull(from, &missing, count);
+        if count > 0 && self.cx.members.is_far(from) {
+            self.gossip.defer_pull(from, missing, self.cx.now.time);
+            self.cx.plan_gossip();
+        } else {
+            self.pull(from, &missing, count);
+        }
     }
 
     /// Returns the dots of a digest that are neither here nor in transit, and their number.

@@ -55,6 +55,15 @@ impl InTransit {
         self.separates(cx, peer) && SendLane::of(of, false) != SendLane::Urgent
     }
 
+    /// Whether the notices began so recently that a far peer may have opened its exchange without knowing of them.
+    /// Only the sender's side counts, since the other must accept a `follow_up`.
+    pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
+        let is_new = self.series.is_some_and(|(first, _)| cx.now.time.since(first) < HOLDS);
+        is_new
+            && cx.members.is_far(peer)
+            && cx.members.get(peer).is_some_and(|peer| self.leads(cx.members.me(), peer, cx.now.time))
+    }
+
     /// Whether records are on their way to only one of this node and a peer.
     pub(in crate::proto) fn separates(&self, cx: &Context, peer: &NodeId) -> bool {
         let me = cx.members.me();

@@ -12,7 +12,7 @@ use crate::wire::limits::{BACKLOG_MAX, VALUE_LEN_MAX};
 use crate::wire::path::PathReport;
 
 /// A longer payload has a large value, since a bulk batch is full at half of this.
-const LARGE: usize = 2 * BULK_LEN;
+pub(super) const LARGE: usize = 2 * BULK_LEN;
 /// The bytes per millisecond that are assumed of a link which has shown nothing yet: 256 kbit/s.
 const THIN_RATE: usize = 32;
 /// The bytes per millisecond below which a stream does not count as moving.

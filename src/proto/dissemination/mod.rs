@@ -183,12 +183,15 @@ impl Spreader {
         Some(handoff)
     }
 
-    /// Plans the follow-up of a long batch that has gone to a far relay.
-    fn note_far_bulk(&self, cx: &mut Context, span: &Span) {
+    /// Arranges the repairs around a long batch that has gone to a far relay.
+    fn note_far_bulk(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
         // New batches must not put off the follow-up of overdue ones.
         let is_awaited = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
         if span.zone != *cx.members.my_zone() && !is_awaited {
             follow_up::plan(cx, span);
+        }
+        if self.streams.backlog(relay) > loss_detection::LARGE {
+            self.announce_transit(cx, span); // a push-pull may be about to send it all again
         }
     }
 
@@ -220,7 +223,7 @@ impl Protocol {
         let sent = self.cx.now.time;
         let mut due = sent + wait;
         if batch.payload.len() >= LONG && self.cx.members.is_far(&to) {
-            self.spreader.note_far_bulk(&mut self.cx, &span);
+            self.spreader.note_far_bulk(&mut self.cx, &to, &span);
             if self.spreader.streams.backlog(&to) < FAR_AHEAD {
                 due = sent + batching::BATCH_TIME; // a review makes room for the next batch
             }

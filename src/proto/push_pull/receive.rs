@@ -210,7 +210,10 @@ impl Protocol {
         let backlog_age =
             self.spreader.backlog_since(&exchange.peer).map(|since| self.cx.now.time.since(since));
         let was_caught = !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
-        if !exchange.unsynced && was_caught {
+        let is_overtaken = exchange.inbound
+            && self.sync_state.is_synced()
+            && self.spreader.in_transit.has_just_separated(&self.cx, &exchange.peer);
+        if !exchange.unsynced && (was_caught || is_overtaken) {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if last {
             self.make_plan(stream);
