@@ -202,15 +202,15 @@ mod slow {
 #[tokio::test]
 async fn keys_and_state_are_private_under_any_umask() {
     let desk = Desk::new();
-    desk.configure("lb-1", "bind-port = 0\nstate-file = 'lb-1.state'", "");
-    let script = r#"umask 0; mkdir new; (cd new; "$0" ca init edge; "$0" node issue lb-2); exec "$0" agent --config lb-1.toml"#;
+    desk.configure("lb-1", "bind-port = 0\nstate-dir = 'state'\npersist-state = true", "");
+    let script = r#"umask 0; mkdir new; (cd new; "$0" ca init edge; "$0" node issue lb-2 --out lb-2); exec "$0" agent --config lb-1.toml"#;
     let mut command = desk.command_of("sh", &["-ec", script, env!("CARGO_BIN_EXE_phalanx")]);
     command.stdout(std::process::Stdio::null());
     let mut agent = desk.serving("lb-1", || desk.agent("lb-1", desk.logged("lb-1", &mut command))).await;
     desk.ok(&agent, &["set", "secrets", "k", "v"]);
     agent.signal("TERM");
     assert_eq!(agent.ended().await, Some(0));
-    let modes = "stat -c %a lb-1.state $(grep -rl 'PRIVATE KEY' new)";
+    let modes = "stat -c %a state/lb-1.state $(grep -rl 'PRIVATE KEY' new)";
     let modes = desk.command_of("sh", &["-c", modes]).output().unwrap().stdout;
     assert_eq!(String::from_utf8_lossy(&modes), "600\n600\n600\n");
 }
