@@ -174,6 +174,20 @@ fn a_zone_behind_a_refusing_firewall_is_not_declared_dead() {
 }
 
 #[test]
+fn a_peer_that_connects_during_a_hand_over_takes_the_closed_port_for_no_death() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 2);
+        world.command(world.pid_of(&nodes[1]), Protocol::announce_hand_over);
+        let joiner = world.start(1).remove(0);
+        world.run(secs(1));
+        world.kill(&nodes[1]);
+        write(world, &joiner);
+        world.run(secs(2));
+        assert_no_death(world);
+    });
+}
+
+#[test]
 fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
     for (gap, is_announced) in [(100, false), (2_000, true)] {
         seeds(0..4, |world| {

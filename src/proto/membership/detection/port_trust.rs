@@ -21,6 +21,8 @@ pub(in crate::proto) struct PortTests {
     due: VecDeque<(NodeId, usize)>,
     /// The member under test, and the number of the probe.
     running: Option<(NodeId, u64)>,
+    /// This node is about to pass its own port to another process.
+    is_handing_over: bool,
 }
 
 impl PortTests {
@@ -30,6 +32,15 @@ impl PortTests {
             if self.running.is_none() {
                 cx.io.timers.set_by(Timer::PortTest, cx.now.time + TEST_EVERY);
             }
+        }
+    }
+
+    /// Informs a peer of a hand-over that has begun, or the closed port would look like a kill.
+    pub(in crate::proto) fn send_hand_over(&self, cx: &mut Context, peer: &NodeId) {
+        if self.is_handing_over {
+            let mut packet = Packet::new();
+            packet.push_raw(kind::HANDING_OVER, &[]);
+            cx.send(peer, packet);
         }
     }
 
@@ -85,10 +96,9 @@ impl Protocol {
     #[cfg_attr(not(unix), allow(dead_code, reason = "the hand-over needs a Unix socket"))]
     pub(crate) fn announce_hand_over(&mut self, now: Now) {
         self.enter(now);
+        self.swim.port_tests.is_handing_over = true;
         for peer in self.cx.members.ids_where(|member| member.linked) {
-            let mut packet = Packet::new();
-            packet.push_raw(kind::HANDING_OVER, &[]);
-            self.cx.send(&peer, packet);
+            self.swim.port_tests.send_hand_over(&mut self.cx, &peer);
         }
     }
 }

@@ -127,6 +127,7 @@ impl Protocol {
         self.swim.indirect.end(&mut self.cx.members, peer);
         self.hear(peer);
         self.swim.port_tests.plan(&mut self.cx, peer);
+        self.swim.port_tests.send_hand_over(&mut self.cx, peer);
         if !self.cx.is_starting(&self.sync_state) {
             self.cx.await_settling(peer);
         }
