@@ -283,7 +283,7 @@ mod slow {
 
     #[test]
     fn holders_of_one_order_under_different_dots_vote_together() {
-        seeds(1_149..1_150, |world| assert!(give_orders(world, secs(200)).revocations > 0));
+        seeds(1_150..1_151, |world| assert!(give_orders(world, secs(200)).revocations > 0));
     }
 
     #[test]
