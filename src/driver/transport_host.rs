@@ -125,7 +125,6 @@ impl TransportHost for RunHost {
                 let from = (!link.dialled).then_some(link.remote);
                 protocol.handle_connected(peer, &introduction, from, link.rtt, now);
             });
-            run.note_peer_at(link.remote);
         }
     }
 

@@ -28,7 +28,7 @@ const ANSWER_FAR: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
 const PAUSE: Duration = Duration::from_secs(8);
 /// The longest pause before one dial. A path that works in one direction only looks like a full link for ever.
-const PAUSE_MAX: Duration = Duration::from_secs(24);
+const PAUSE_MAX: Duration = PAUSE.saturating_mul(3);
 /// Dials take turns for this long after a pause, or they would fill the link again at once.
 const TURNS_FOR: Duration = Duration::from_secs(60);
 
@@ -101,11 +101,8 @@ impl FarDials {
     /// Whether a handshake must allow for a long round trip.
     pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
         // Zones may be close together, so a zone alone does not slow the search for a node that is starting.
-        self.is_far(address).unwrap_or_else(|| {
-            // Without zones, a far host is the only sign that an unknown one may be far too.
-            let knows_far_host = lock(&self.hosts).values().any(|is_far| *is_far);
-            self.has_zone && !is_brief(patience) || knows_far_host || self.end_of_pause(address).is_some()
-        })
+        self.is_far(address)
+            .unwrap_or_else(|| self.has_zone && !is_brief(patience) || self.end_of_pause(address).is_some())
     }
 
     /// Waits until a dial may begin. Keep the result until the dial has ended.

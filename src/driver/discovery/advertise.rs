@@ -105,7 +105,8 @@ pub(in crate::driver) async fn follow_host(run: Weak<Running>) {
     keep_checking(&run).await;
 }
 
-/// Chooses again whenever the advertised address is a loopback, or the host has lost a detected one.
+/// Chooses again whenever the advertised address is a loopback, or the host has lost a detected one. No handshake
+/// would prompt that, since peers cannot dial such an address.
 async fn keep_checking(run: &Weak<Running>) {
     loop {
         let Some(run) = run.upgrade() else { return };
@@ -213,14 +214,15 @@ impl Running {
         }
     }
 
-    /// Gives up a loopback before an authenticated peer on another host is sent this node's address.
+    /// Chooses again before an authenticated peer is sent an address that may not suit it. A node without seeds has no
+    /// other hint of the network that its peers use.
     pub(in crate::driver) fn prepare_address_for(&self, remote: SocketAddr) {
-        if is_loopback(self.advertised().ip()) && !is_loopback(remote.ip()) {
+        if source(self.bound.ip(), remote) != Some(self.advertised().ip()) {
             self.choose_address(Some(remote));
         }
     }
 
-    /// Records resolved seeds. Called before they are dialled, so that the hello carries the right address.
+    /// Records resolved seeds. They decide the address even while none answers, which is when an operator looks at it.
     pub(super) fn note_seeds_at<'a>(&self, found: impl Iterator<Item = &'a SocketAddr>) {
         let mut seeds = lock(&self.address_hints.seeds);
         let known = seeds.clone();
@@ -229,14 +231,6 @@ impl Running {
         seeds.drain(..surplus);
         drop(seeds);
         self.choose_address(None);
-    }
-
-    /// Chooses again for a new peer. A node without seeds has no other hint of the network that its peers use.
-    pub(in crate::driver) fn note_peer_at(&self, remote: SocketAddr) {
-        let from = source(self.bound.ip(), remote);
-        if from.is_some_and(|from| is_routable(from) && from != self.advertised().ip()) {
-            self.choose_address(None);
-        }
     }
 
     /// Warns that a peer sees this node at an address other than the advertised one. If the host has both, either may

@@ -28,7 +28,7 @@ impl Protocol {
         let late = now.since(handoff.due);
         let busy = self.swim.timeouts.before_retry(&self.cx).busy;
         if (late > handoff.wait / 2 || busy > handoff.wait) && !handoff.excused {
-            // The ack may be waiting unread.
+            // On a busy host the ack may be waiting unread, and a retry would add to the load.
             handoff.excused = true;
             handoff.due = now + late.max(handoff.wait).max(busy);
             self.spreader.await_ack(&mut self.cx.io, number, handoff);

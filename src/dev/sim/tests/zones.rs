@@ -34,6 +34,20 @@ fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet
 }
 
 #[test]
+fn a_node_that_alone_cannot_reach_the_other_zone_causes_no_suspicion() {
+    seeds(0..4, |world| {
+        let far = LinkSettings { delay: ms(40), jitter_percent: 5, ..world.link };
+        world.zones = Some(Zones { count: 2, far, are_named: true, bytes: 0, copies: 0 });
+        let nodes = world.start(8);
+        world.run(secs(20));
+        let other_zone: Vec<_> = nodes[1..].iter().step_by(2).cloned().collect();
+        world.partition(&[&nodes[..1], &other_zone]);
+        world.run(secs(30));
+        assert!(nodes.iter().all(|node| !world.any_emitted(EventKind::NodeSuspect, node)));
+    });
+}
+
+#[test]
 fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
     seeds(0..4, |world| {
         let far = LinkSettings { delay: ms(150), jitter_percent: 5, loss: 0.0, ..world.link };

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::rejoin;
+use crate::NodeId;
 use crate::proto::membership::Swim;
 use crate::proto::{
     Context, Io, Member, MemberChange, Members, Now, Output, Protocol, SyncState, Time, Timer,
 };
 use crate::util::backoff;
 use crate::util::small_map::SmallMap;
-use crate::wire::CloseCode;
-use crate::{NodeId, NodeStatus};
+use crate::wire::{CloseCode, limits::HANDSHAKE};
 
 /// Staggers the dials of nodes that discover each other together: a handshake costs each side about 1 ms.
 const DIAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
@@ -30,7 +30,7 @@ pub(crate) const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 /// machine took 9 s to start when each dialled all others at once.
 const DIALS_AHEAD: usize = 4;
 /// A dial counts as ended after this long, so that a result that is never reported cannot block the others.
-const DIAL_MAX: Duration = Duration::from_secs(15);
+const DIAL_MAX: Duration = HANDSHAKE.saturating_mul(3);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Dials {
@@ -134,12 +134,8 @@ impl Swim {
             if !member.is_live() || member.linked || !self.overlay.keeps(cx, &id) {
                 continue;
             }
-            let may_answer = !member.indirect && member.status == NodeStatus::Alive;
             cx.dial(&id);
-            // A dial that is expected to time out must not hold up the others.
-            if may_answer {
-                running.insert(id, cx.now.time);
-            }
+            running.insert(id, cx.now.time);
         }
     }
 }

@@ -24,12 +24,11 @@ const ABSENT_PER_ROUND: usize = 4;
 const ABSENT_MAX: usize = 2 * ABSENT_PER_ROUND;
 
 impl Swim {
-    /// Starts dialling a member that left, died or does not answer, and the seeds that led to it.
+    /// Starts dialling a member that left, died or does not answer.
     pub(in crate::proto) fn await_return(&self, cx: &mut Context, id: &NodeId) {
         if !self.leave.has_begun() {
             let wait = first_wait(cx);
             cx.io.timers.set_by(Timer::DialMissing(id.clone()), cx.now.time + wait);
-            self.seeds.retry_for(cx, id);
         }
     }
 
@@ -122,7 +121,7 @@ pub(super) fn shared_interval(members: &Members, every: Duration) -> Duration {
 }
 
 /// Draws the delay before the first dial to a missing member.
-pub(super) fn first_wait(cx: &mut Context) -> Duration {
+fn first_wait(cx: &mut Context) -> Duration {
     FIRST + cx.io.jitter(shared_interval(&cx.members, EVERY).saturating_sub(EVERY))
 }
 

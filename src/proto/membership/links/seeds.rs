@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::overlay::Overlay;
-use super::rejoin::{first_wait, shared_interval};
+use super::rejoin::{self, shared_interval};
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
 use crate::util::backoff;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
@@ -11,10 +11,10 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 /// The interval for a seed that answers: its name may resolve differently later.
 const ANSWERED: Duration = Duration::from_secs(30);
 /// The cluster-wide interval for a silent seed. It bounds how long a seed that starts late stays alone.
-const SILENT: Duration = Duration::from_secs(1);
-/// The interval after `LONG` of silence, when the seed may be gone for good.
-const SILENT_LONG: Duration = Duration::from_secs(2);
-const LONG: Duration = Duration::from_secs(60);
+const SILENT: Duration = rejoin::EVERY;
+/// The interval after `LONG` of silence, when the seed may be gone for good. Each call costs a full packet.
+const SILENT_LONG: Duration = SILENT.saturating_mul(2);
+const LONG: Duration = rejoin::REDIALLED_FOR;
 /// The first back-off after a refusal. It doubles, because both sides log each refusal.
 const REFUSED_MIN: Duration = Duration::from_secs(1);
 /// The longest such back-off, which bounds the wait once the cause is fixed.
@@ -103,16 +103,6 @@ impl Seeds {
         for (number, seed) in self.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
             seed.refusals = 0;
             cx.io.timers.set(Timer::Seed(*number), cx.now.time);
-        }
-    }
-
-    /// Contacts the seeds that led to a missing member, since they will lead to its replacement.
-    pub(super) fn retry_for(&self, cx: &mut Context, missing: &NodeId) {
-        for (number, seed) in &self.0 {
-            if matches!(&seed.answer, Some(Answer::Member(id)) if id == missing) {
-                let wait = first_wait(cx);
-                cx.io.timers.set_by(Timer::Seed(*number), cx.now.time + wait);
-            }
         }
     }
 }

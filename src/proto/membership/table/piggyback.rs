@@ -1,4 +1,5 @@
-//! Piggybacks membership updates on pings and acks (SWIM §4.1), as a fallback for the relays.
+//! Piggybacks membership updates on pings and acks (SWIM §4.1), as a fallback for the relays. Under loss, a death is known
+//! sooner with them.
 
 use bytes::Bytes;
 
