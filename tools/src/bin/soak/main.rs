@@ -13,6 +13,8 @@ mod checks;
 #[cfg(unix)]
 mod faults;
 #[cfg(unix)]
+mod maps;
+#[cfg(unix)]
 mod node;
 #[cfg(unix)]
 mod process;

@@ -54,7 +54,7 @@ pub(crate) async fn serve(config: &str) -> Result {
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(io::stderr).init();
     let cluster = Cluster::new(Config::load(config)?)?;
     record_deaths(&cluster)?;
-    let tables = Tables::attach(&cluster)?;
+    let mut tables = Tables::attach(&cluster)?;
     cluster.start().await?;
 
     let socket = net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);

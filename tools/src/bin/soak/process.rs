@@ -45,8 +45,6 @@ impl Process {
         ours.set_read_timeout(Some(LIMIT))?;
         let child = sandbox::command(host)
             .args(["node", &config])
-            // glibc's arenas for the threads that save the state file would vary by more than the allowed growth.
-            .env("MALLOC_ARENA_MAX", "1")
             .stdin(OwnedFd::from(theirs))
             .stderr(log)
             .spawn()?;

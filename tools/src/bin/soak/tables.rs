@@ -7,7 +7,7 @@ use phalanx::{
     lb::{Backend, Conntrack, Counters, Drain, Fleet, Flow, FlowKey, Health},
 };
 
-use crate::Result;
+use crate::{Result, maps::Maps};
 
 const BACKENDS: u8 = 8;
 const FLOWS: u16 = 64;
@@ -21,16 +21,17 @@ pub(crate) struct Tables {
     fleet: Fleet,
     flows: Conntrack,
     counters: Counters,
+    maps: Maps,
 }
 
 impl Tables {
     pub(crate) fn attach(cluster: &Cluster) -> Result<Self> {
         let (fleet, flows) = (Fleet::attach(cluster)?, Conntrack::attach(cluster)?);
-        Ok(Self { fleet, flows, counters: Counters::attach(cluster)? })
+        Ok(Self { fleet, flows, counters: Counters::attach(cluster)?, maps: Maps::attach(cluster)? })
     }
 
     /// Checks backends and keeps this node's flows alive, in quiet minutes too.
-    pub(crate) fn tick(&self) -> Result {
+    pub(crate) fn tick(&mut self) -> Result {
         for name in (0..BACKENDS).map(backend) {
             drop(self.fleet.takes_requests(&name).then(|| self.fleet.opened(&name)));
             if self.fleet.health().should_check(&name) {
@@ -42,7 +43,7 @@ impl Tables {
         for key in (0..FLOWS).map(flow) {
             self.flows.seen(&key, 1, 1_000);
         }
-        Ok(())
+        self.maps.tick()
     }
 
     pub(crate) fn change(&self, seed: u64) -> Result {
@@ -59,12 +60,12 @@ impl Tables {
             8 => _ = (0..FLOWS).any(|number| self.flows.remove(&flow(number))),
             _ => _ = self.flows.insert(flow(rng.u16(..FLOWS)), Flow::new(None)),
         }
-        Ok(())
+        self.maps.change(rng.u64(..))
     }
 
     /// The rows on which all nodes must agree.
     pub(crate) fn rows(&self) -> BTreeMap<String, String> {
-        let mut rows = BTreeMap::new();
+        let mut rows = self.maps.rows();
         for name in (0..BACKENDS).map(backend) {
             rows.insert(format!("entry of {name}"), format!("{:?}", self.fleet.backends().get(&name)));
             rows.insert(
