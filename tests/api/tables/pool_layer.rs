@@ -183,7 +183,7 @@ async fn a_limit_layer_follows_the_rules_and_keeps_the_headers_of_a_backend() ->
     let rules = LimitRules::attach(&cluster)?;
     let layer =
         LimitLayer::by_rules(Limits::attach(&cluster)?, rules.clone(), |head| Some(head.uri.to_string()));
-    let backend = service_fn(async |request: Request<()>| {
+    let backend = service_fn(|request: Request<()>| async move {
         let own = request.uri().path().ends_with("own").then_some(("x-ratelimit-limit", "5000"));
         own.into_iter().fold(Response::builder(), |head, (name, value)| head.header(name, value)).body(())
     });
