@@ -4,12 +4,20 @@ use std::time::{Duration, Instant};
 
 /// The time limit of every wait. It is generous, because a dozen processes may share a busy processor.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+/// The longest pause after a look that took long.
+const REST_MAX: Duration = Duration::from_millis(250);
 
 /// Waits until the condition holds.
 pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let wait = Wait::begin();
-    while !condition() {
-        wait.pause(what).await;
+    loop {
+        let look = Instant::now();
+        if condition() {
+            return;
+        }
+        // Eight tests whose looks start processes would otherwise keep two cores busy.
+        let rest = (look.elapsed() * 4).min(wait.elapsed() / 8).min(REST_MAX);
+        tokio::time::sleep(wait.next_pause(what).max(rest)).await;
     }
 }
 
