@@ -131,6 +131,19 @@ impl Host {
         self.desk.fails(self.agent.as_ref().unwrap(), arguments, 1)
     }
 
+    /// Repeats a command, which must fail each time, until it says all these words. On a busy machine, a short `--wait`
+    /// may end before an agent has reported.
+    pub(crate) async fn fails_saying(&self, arguments: &[&str], words: &[&str]) {
+        let wait = Wait::begin();
+        loop {
+            let said = self.fails(arguments);
+            if words.iter().all(|word| said.contains(word)) {
+                return;
+            }
+            wait.pause(&format!("{arguments:?} says {words:?}, not: {said}")).await;
+        }
+    }
+
     /// The output of `phalanx doctor` for the agent's configuration.
     pub(crate) fn doctor(&self) -> String {
         self.desk.run_line("doctor --config lb-1.toml").out

@@ -162,7 +162,7 @@ async fn an_observer_changes_nothing_and_shows_what_it_would_change() {
     let Some(host) = Host::with_servers("observe = true", "server one @0\nserver two @1").await else {
         return;
     };
-    assert!(host.fails(&["drain", "one", "--wait", "1"]).contains("only observes"));
+    host.fails_saying(&["drain", "one", "--wait", "1"], &["only observes"]).await;
     until("it shows the command", || {
         host.run(&["backends"]).contains("would send `set server web/one state drain`")
     })

@@ -42,8 +42,7 @@ pub(super) async fn is_drained_but_not_proved(host: &Host, backend: usize, note:
     host.drain(&[name], &[backend]).await;
     let said = host.run(&["drain", name, "--wait", "45"]);
     assert!(said.contains(note), "{said}");
-    let strict = host.fails(&["drain", name, "--wait", "2", "--strict"]);
-    assert!(strict.contains("unknown") && strict.contains(note), "{strict}");
+    host.fails_saying(&["drain", name, "--wait", "2", "--strict"], &["unknown", note]).await;
     has_fault(host, note);
 }
 

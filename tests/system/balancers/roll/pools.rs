@@ -103,8 +103,7 @@ async fn a_balancer_that_is_silent_or_lost_holds_up_only_its_own_pools() {
     assert!(said.contains("waiting for") && said.contains("lb-2, lb-3"), "{said}");
 
     host.run(&["undrain", "web-1", "--wait", "45"]);
-    let said = host.fails(&["undrain", "db-1", "--wait", "1"]);
-    assert!(said.contains("lb-3/haproxy: "), "{said}");
+    host.fails_saying(&["undrain", "db-1", "--wait", "1"], &["lb-3/haproxy: "]).await;
 
     of_list.kill();
     until("it is dead", || host.desk.status(host.agent.as_ref().unwrap(), &["lb-2"]) == ["dead"]).await;
