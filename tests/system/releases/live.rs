@@ -1,5 +1,5 @@
-//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/run` builds the first release from the
-//! repository's history, and `.ci/release releases` the later ones.
+//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/release releases` builds each from the
+//! repository's history, and `.ci/release arm64` names an emulated agent instead.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -26,7 +26,7 @@ const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
 /// The released program and this one.
 fn programs() -> Option<[OsString; 2]> {
     let Some(released) = std::env::var_os("RELEASED_PHALANX") else {
-        skip("RELEASED_PHALANX does not name a released program; `.ci/run system` builds one");
+        skip("RELEASED_PHALANX does not name a released program; `.ci/release releases` builds one");
         return None;
     };
     Some([fs::canonicalize(released).unwrap().into(), PHALANX.into()])
