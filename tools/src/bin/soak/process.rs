@@ -45,6 +45,8 @@ impl Process {
         ours.set_read_timeout(Some(LIMIT))?;
         let child = sandbox::command(host)
             .args(["node", &config])
+            // glibc's arenas for the threads of the blocking pool would vary by more than the allowed growth.
+            .env("MALLOC_ARENA_MAX", std::env::var_os("MALLOC_ARENA_MAX").unwrap_or_else(|| "1".into()))
             .stdin(OwnedFd::from(theirs))
             .stderr(log)
             .spawn()?;
