@@ -59,6 +59,7 @@ impl AckHistory {
             since_ack: now.saturating_duration_since(self.acked),
             since_delivery: now.saturating_duration_since(self.delivered),
             answer_within: self.answer_within(smoothed, now).min(ANSWER_MAX),
+            is_queued: self.is_queued(now),
         }
     }
 

@@ -190,7 +190,10 @@ impl Protocol {
         match timer {
             Timer::Period => self.begin_period(),
             Timer::ExpectedPing => self.check_expected_ping(),
-            Timer::ProbeDirect(seq) => self.ask_helpers(seq, None),
+            Timer::ProbeDirect(seq) => {
+                self.swim.prober.judge_path(&self.cx, seq, paths);
+                self.ask_helpers(seq, None);
+            }
             Timer::ProbeEnd(seq) => self.end_probe(seq, paths),
             Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.cx, ping),
             Timer::HelpEnd(ping) => self.swim.prober.end_help(ping),

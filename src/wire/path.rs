@@ -16,4 +16,6 @@ pub(crate) struct PathReport {
     pub(crate) since_delivery: Duration,
     /// The time within which a packet should be answered at present.
     pub(crate) answer_within: Duration,
+    /// Packets wait in a queue on the way.
+    pub(crate) is_queued: bool,
 }

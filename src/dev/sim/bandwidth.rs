@@ -101,7 +101,7 @@ impl World {
             let is_open = conn.ends == [EndState::Open; 2] && !conn.forgotten && !self.procs[to].paused;
             if from == pid && is_open && self.passes(from, to) && self.passes(to, from) {
                 let answer_within = self.link_of(from, to).delay * 2 + QUEUE_MAX;
-                let path = PathReport { answer_within, ..PathReport::default() };
+                let path = PathReport { answer_within, is_queued: true, ..PathReport::default() };
                 paths.insert(self.procs[to].id.clone(), path);
             }
         }

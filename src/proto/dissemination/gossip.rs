@@ -23,8 +23,8 @@ const FAR_RANGES_MAX: usize = 1_024;
 const RANGES_MAX: usize = 8;
 /// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull brings the rest.
 const REPLY_LEN: usize = 64 * 1024;
-/// The share of ticks whose partners are drawn from all zones. After a short cut under steady writes, digests never
-/// settle, so only these would find a lost update before the next push-pull.
+/// The share of ticks whose partners are drawn from all zones. Under steady writes, they halve the time to repair an
+/// update that a short cut between zones has lost.
 const CROSS_ZONE_PERCENT: u8 = 2;
 /// The random peers that the opposite member replaces. Every node is opposite to one other, whereas two random digests
 /// from each node miss one node in seven.

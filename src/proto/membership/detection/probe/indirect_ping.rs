@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use super::{PingPurpose, Pinged, Probe, Prober};
-use crate::proto::membership::{detection::closed_port::PortCue, timeouts};
-use crate::proto::{Context, Io, Protocol, Timer};
+use crate::proto::membership::{
+    detection::{closed_port::PortCue, grace},
+    timeouts,
+};
+use crate::proto::{Context, Io, PathReports, Protocol, Timer};
 use crate::wire::{Nack, Packet, PingReq, Reached, kind};
 use crate::{NodeId, ProbeOutcome};
 
@@ -12,6 +15,15 @@ use crate::{NodeId, ProbeOutcome};
 const HELPS_MAX: usize = 1_024;
 
 impl Prober {
+    /// Notes whether the path of a probe works, now that its direct ack is late.
+    pub(in crate::proto) fn judge_path(&mut self, cx: &Context, seq: u64, paths: PathReports<'_>) {
+        if let Some(probe) = self.probes.get_mut(&seq)
+            && let Some(path) = paths(&probe.target)
+        {
+            probe.is_merely_slow = grace::is_merely_slow(path, cx.now.time.since(probe.since));
+        }
+    }
+
     pub(in crate::proto) fn on_nack(&mut self, io: &mut Io, from: &NodeId, nack: Nack) {
         let probe = self.probes.get_mut(&nack.seq);
         let is_further = probe.as_ref().is_some_and(|probe| probe.further.contains(from));
@@ -89,6 +101,9 @@ impl Protocol {
             probe.report(&mut self.cx, ProbeOutcome::Reached);
             self.swim.timeouts.awareness.improve();
             self.swim.plan_dial(&mut self.cx, &probe.target);
+            if probe.is_merely_slow {
+                return;
+            }
             // On a connection, one missed ping is more likely a lost packet.
             let member = self.cx.members.get(&probe.target);
             if member.is_some_and(|member| member.is_live() && (!member.linked || member.missed)) {

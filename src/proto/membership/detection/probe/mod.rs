@@ -34,6 +34,8 @@ struct Probe {
     helpers: SmallMap<NodeId, bool>,
     /// Further members that were asked, in search of one that reaches the target.
     further: Vec<NodeId>,
+    /// The transport has shown that the direct path works, although the ack is late.
+    is_merely_slow: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -182,6 +184,7 @@ impl Protocol {
             since: now.time,
             helpers: SmallMap::new(),
             further: Vec::new(),
+            is_merely_slow: false,
         };
         self.swim.prober.probes.insert(seq, probe);
         self.cx.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
