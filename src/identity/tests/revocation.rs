@@ -339,8 +339,9 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
             assert_eq!((identity.lists().len(), identity.warnings().len()), (0, 1), "changed at {cut}");
         }
     }
-    let serial = good.len() - 150;
-    let changed = [&good[..serial], &[good[serial] ^ 1], &good[serial + 1..]].concat();
+    // The last digit of the first UTCTime. With its lowest bit changed, it is a valid time on any day.
+    let second = good.windows(2).position(|head| head == [0x17, 13]).unwrap() + 13;
+    let changed = [&good[..second], &[good[second] ^ 1], &good[second + 1..]].concat();
     let error = load(&changed).unwrap_err().to_string();
     assert!(error.contains("it was changed since its authority signed it"), "{error}");
     assert!(load(&good).is_ok());
