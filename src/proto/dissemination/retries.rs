@@ -88,9 +88,11 @@ impl Spreader {
         self.streams.forget(member);
     }
 
-    /// Whether timed-out batches may still wait in the stream to a peer, as in an outage.
-    pub(in crate::proto) fn has_backlog(&self, peer: &NodeId) -> bool {
-        self.retries.late.iter().any(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer)
+    /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.
+    pub(in crate::proto) fn backlog_since(&self, peer: &NodeId) -> Option<Time> {
+        let streamed =
+            self.retries.late.iter().filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
+        streamed.map(|(_, (sent, _))| *sent).min()
     }
 
     /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its range.

@@ -73,6 +73,8 @@ struct Exchange {
     /// When this node sent its wants.
     asked: Option<Time>,
     sent_rows: bool,
+    /// This side's opening announced a backlog of hand-offs.
+    announced_backlog: bool,
     /// Bytes received in whole frames.
     brought: usize,
     progress: Transfer,
@@ -163,6 +165,7 @@ impl Exchange {
             asks_from: begun,
             asked: None,
             sent_rows: false,
+            announced_backlog: false,
             brought: 0,
             progress: Transfer::default(),
             theirs: PeerWants::default(),

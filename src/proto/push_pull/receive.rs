@@ -205,11 +205,15 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
         let last = wants.last;
         exchange.add_wants(&mut self.unknown, wants)?;
-        // The delta would repeat a backlog whose notices the peer had not seen.
+        // If this side's opening was caught in an outage, the delta would repeat the hand-offs queued since. The next
+        // opening announces them.
+        let backlog_age =
+            self.spreader.backlog_since(&exchange.peer).map(|since| self.cx.now.time.since(since));
+        let was_caught = !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
         let is_overtaken = exchange.inbound
             && self.sync_state.is_synced()
             && self.spreader.in_transit.has_just_separated(&self.cx, &exchange.peer);
-        if !exchange.unsynced && is_overtaken {
+        if !exchange.unsynced && (was_caught || is_overtaken) {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if last {
             self.make_plan(stream);

@@ -119,7 +119,8 @@ impl Protocol {
         if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
-        if self.spreader.has_backlog(&exchange.peer) {
+        if self.spreader.backlog_since(&exchange.peer).is_some() {
+            exchange.announced_backlog = true;
             packet.push_raw(kind::BACKLOG, &[]);
         }
         self.retirement.add_absence(&self.store, &mut packet, now);

@@ -6,6 +6,7 @@ use super::repair::{pair, routes};
 use crate::{
     Options, Value,
     proto::{Protocol, testing::support::*},
+    wire::message::kind,
 };
 
 const KEYS: usize = 250;
@@ -53,6 +54,19 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     between.run(1_000, 2_000);
     assert_eq!((b.states(&routes()).len(), b.cx.io.counters.records_synced), (KEYS, 0));
     assert!(b.cx.io.counters.exchanges_completed > completed);
+}
+
+#[test]
+fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlog() {
+    let (mut a, mut b) = pair();
+    a.as_of(at(99)).begin_exchange(&id("b"));
+    let opening = drain(&mut a);
+    write_unheard(&mut a, 1_000);
+    a.cx.io.outputs.extend(opening);
+    wire(&mut a, &mut b, &[kind::PULL]).run(1_100, 1_110);
+    assert_eq!((a.cx.io.counters.exchanges_refused, b.cx.io.counters.records_synced), (1, 0));
+    wire(&mut a, &mut b, &[kind::PULL]).run(1_110, 6_000);
+    assert_eq!(b.states(&routes()).len(), KEYS, "the next exchange brings what the stream has not");
 }
 
 #[test]
