@@ -36,9 +36,9 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     let at = |from, to| authority.issue_for(&id("b"), Validity::between(from, to)).unwrap();
 
     let old = at(now - 2 * DAY, now - DAY);
-    let says = [x509::written(now - DAY), x509::written(now)].map(|time| time[..14].to_owned());
+    let says = [x509::written(now - DAY), x509::written(now)];
     refused(
-        judged(&here, old.chain()),
+        judged_at(&here, old.chain(), now),
         RejectionKind::Expired,
         45,
         &["spiffe://edge/node/b", "expired at", &says[0], "the clock here says", &says[1]],

@@ -21,7 +21,7 @@ mod skip;
 use std::{
     fs,
     path::Path,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use proptest::prelude::*;
@@ -54,7 +54,11 @@ fn trust(identity: &Identity) -> Trust {
 
 /// Validates a chain as client and as server, and checks that both agree.
 fn judged(trust: &Trust, chain: &[CertificateDer<'_>]) -> Result<Peer, Rejection> {
-    let now = unix_time(clock::wall_now());
+    judged_at(trust, chain, clock::wall_now())
+}
+
+fn judged_at(trust: &Trust, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<Peer, Rejection> {
+    let now = unix_time(now);
     let server = trust.judge(chain, Role::Dialled, now);
     let client = trust.judge(chain, Role::Dialler, now);
     match (&server, &client) {
