@@ -20,7 +20,7 @@ fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
         ("median", score.median, crossing(scene)),
         ("99th percentile", score.p99, slowest_update(scene)),
         ("load", score.load, load_time(scene)),
-        ("write beside the load", score.aside, crossing(scene) + round_trip * 3 + ms(150)),
+        ("write beside the load", score.aside, crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene)),
         // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a second.
         ("heal", score.heal, secs(2 + u64::from(scene.loss)) + round_trip * 6),
         // Probes visit the dead hosts too, and each of those takes a turn.
@@ -50,9 +50,19 @@ fn slowest_update(scene: &Scene) -> Duration {
     }
 }
 
+/// The wait behind a load in the router's queue. The first load meets slow start, but a later one finds the windows open.
+fn own_queue(scene: &Scene) -> Duration {
+    let queued = if scene.loads() > 1 { load_bytes(scene).min(scene.links.queue * PACKET) } else { 0 };
+    scene.links.time_of(queued)
+}
+
+fn load_bytes(scene: &Scene) -> usize {
+    scene.links.burst.0 * (scene.links.burst.1 + 50)
+}
+
 /// The time of one QUIC stream: slow start, and then the link's rate or a window for each round trip.
 fn load_time(scene: &Scene) -> Duration {
-    let bytes = scene.links.burst.0 * (scene.links.burst.1 + 50);
+    let bytes = load_bytes(scene);
     let packets = u32::try_from(bytes / PACKET).unwrap();
     let window = match scene {
         Scene { loss: 1.., .. } => 5, // TCP averages nine packets at 2 % loss

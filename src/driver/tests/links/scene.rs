@@ -80,7 +80,7 @@ impl Scene {
                 1 => scene.jitter = (scene.links.round_trip / 2).min(ms(30)),
                 2 => scene.foreign_queue = ms(one_of(rng, &[50, 250])),
                 3 => scene.detour = ms(one_of(rng, &[50, 400])),
-                4 => scene.age = secs(2 * 3_600),
+                4 => scene.age = secs(900),
                 5 => scene.dead_zone = rng.usize(2..=8),
                 6 => scene.odd_host = Some(OddHost::Dies),
                 _ => scene.odd_host = Some(OddHost::Slow(one_of(rng, &[256, 1_000, 4_000]))),
@@ -101,6 +101,11 @@ impl Scene {
     /// The longest round trip between zones during the troubles.
     pub(super) fn round_trip(&self) -> Duration {
         self.links.round_trip + self.detour + (self.jitter + self.foreign_queue) * 2
+    }
+
+    /// How often the load is written. Chance decides whether a slow node relays it.
+    pub(super) fn loads(&self) -> usize {
+        if matches!(self.odd_host, Some(OddHost::Slow(_))) { 4 } else { 1 }
     }
 
     pub(super) fn odd_node(&self) -> usize {

@@ -46,9 +46,7 @@ impl Score {
             scene.begin_troubles(&mut bed).await;
             let mut score = Self::default();
             score.measure_updates(&mut bed, scene).await;
-            // Chance decides whether a slow node relays a load.
-            let loads = if matches!(scene.odd_host, Some(OddHost::Slow(_))) { 4 } else { 1 };
-            for _ in 0..loads {
+            for _ in 0..scene.loads() {
                 score.measure_load(&mut bed).await;
             }
             bed.deaths.retain(|(_, dead)| bed.nodes[*dead].is_running());
