@@ -9,7 +9,7 @@ use super::{
     case::{LinkCase, one_of},
     ms, secs,
 };
-use crate::net::memory::Bottleneck;
+use crate::{net::memory::Bottleneck, wire::path::FAR};
 
 /// Links, and the troubles that begin once the cluster has formed.
 #[derive(Clone, Debug)]
@@ -88,6 +88,12 @@ impl Scene {
         }
         if scene.loss > 0 && scene.round_trip() > ms(50) {
             scene.links.value_len = 32; // Cubic would not carry larger updates at their pace
+        }
+        if let Some(OddHost::Slow(kbit)) = &mut scene.odd_host
+            && scene.dead_zone > 0
+            && scene.links.round_trip < FAR
+        {
+            *kbit = 4_000; // a known limit: its dials to the dead hosts would fill a thin link
         }
         scene.links.zones[1] += usize::from(scene.odd_host.is_some());
         scene
