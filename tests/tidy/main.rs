@@ -515,6 +515,16 @@ fn none(faults: &[String]) {
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
 }
 
+/// A filter that matches nothing passes, so a renamed test would leave its stage unnoticed.
+#[test]
+fn every_long_test_exists() {
+    let list = fs::read_to_string(root().join(".ci/long-tests.txt")).unwrap();
+    let names = list.lines().filter_map(|line| line.rsplit_once("::"));
+    let mut missing: Vec<_> = names.map(|(_, name)| format!("fn {name}(")).collect();
+    missing.retain(|function| !sources().iter().any(|source| source.code.contains(function)));
+    none(&missing);
+}
+
 #[test]
 fn imports_go_one_way() {
     let sources = sources();
