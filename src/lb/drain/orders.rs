@@ -692,7 +692,10 @@ impl TableLogic for DrainLogic {
                 self.progress.begin_reading(is_new);
             }
             FeedInput::EndReading(_) => {
-                let touched = self.progress.end_reading().into_iter().collect();
+                let mut touched: BTreeSet<_> = self.progress.end_reading().into_iter().collect();
+                if touched.contains(OF_NODE) {
+                    touched.extend(self.targets());
+                }
                 let reading = self.reading;
                 self.end_orders(|stored| stored.reading != reading, touched, changes);
             }
