@@ -64,7 +64,7 @@ impl KnownPeers {
         lock(&self.0).by_peer.values().all(|absence| *absence >= ABSENT_MAX)
     }
 
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub(in crate::driver) fn forget(&self) {
         lock(&self.0).by_peer.clear();
     }
