@@ -105,6 +105,7 @@ impl Steering {
         self.frozen.is_some()
     }
 
+    #[cfg(any(unix, test))]
     pub(crate) const fn has_synced(&self) -> bool {
         self.has_synced
     }
