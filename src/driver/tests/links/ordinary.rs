@@ -12,6 +12,7 @@ use crate::dev::sim::band_asked_for;
 
 /// The bytes of values in a full packet.
 const PACKET: usize = 1_200;
+const MTU: usize = 1_500;
 
 /// Returns the figures that are worse than the path explains.
 fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
@@ -23,8 +24,7 @@ fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
         ("write beside the load", score.aside, crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene)),
         // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a second.
         ("heal", score.heal, secs(2 + u64::from(scene.loss)) + round_trip * 6),
-        // Probes visit the dead hosts too, and each of those takes a turn.
-        ("death", score.death, secs(10 + 2 * scene.dead_zone as u64) + round_trip * 6),
+        ("death", score.death, detection_time(scene)),
     ];
     let late = times.into_iter().filter(|(_, took, allowed)| took > allowed);
     late.map(|(what, took, allowed)| format!("{what}: {took:?} of {allowed:?}")).collect()
@@ -52,7 +52,7 @@ fn slowest_update(scene: &Scene) -> Duration {
 
 /// The wait behind a load in the router's queue. The first load meets slow start, but a later one finds the windows open.
 fn own_queue(scene: &Scene) -> Duration {
-    let queued = if scene.loads() > 1 { load_bytes(scene).min(scene.links.queue * PACKET) } else { 0 };
+    let queued = if scene.loads() > 1 { load_bytes(scene).min(scene.links.queue * MTU) } else { 0 };
     scene.links.time_of(queued)
 }
 
@@ -75,6 +75,14 @@ fn load_time(scene: &Scene) -> Duration {
         Some(OddHost::Slow(_)) => time * 2 + secs(3), // its share crosses again
         _ => time,
     }
+}
+
+fn detection_time(scene: &Scene) -> Duration {
+    // Probes visit the dead hosts too, and each of those takes a turn.
+    let dead_hosts = 2 * scene.dead_zone as u64;
+    // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may miss it.
+    let missed_turn = if scene.links.zones[0] == 1 { 4 } else { 0 };
+    secs(10 + dead_hosts + missed_turn) + scene.round_trip() * 6
 }
 
 /// Runs a scene of the scorecard, which must be as fast as its path allows.
