@@ -259,7 +259,8 @@ impl Checker {
         let what = format!("{state_type}/{key} of {source_node}, version {version}{removed},");
         let write = self.write_of(record, source_node, *version).or_else(|| self.repeated_write(record));
         let write = write.or_else(|| self.rewritten(record));
-        let dropped = state_type.is_per_node() && self.years_ahead.contains(source_node);
+        let dropped =
+            state_type.is_per_node() && self.years_ahead.contains(source_node) || self.may_be_retired(record);
         let bygone = record.deleted
             && write.is_none()
             && (dropped || self.removed.contains(&(state_type.clone(), key.clone())));
@@ -274,7 +275,8 @@ impl Checker {
         };
         let (invented, back) = (
             bad.is_some_and(|bad| bad.may_invent(record)),
-            bad.is_some_and(|bad| is_forgotten(bad) || bad.may_bring_back(record)),
+            bad.is_some_and(|bad| is_forgotten(bad) || bad.may_bring_back(record))
+                || self.may_be_retired(record),
         );
         if write.is_none() && !bygone && !invented && !self.written.is_empty() {
             return Err(format!("{what} was written by nobody"));
@@ -337,6 +339,20 @@ impl Checker {
     fn write_of(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {
         let written = self.written.get(&(record.state_type.clone(), record.key.clone(), writer.clone()))?;
         written.get(&(!record.deleted).then(|| (record.value.as_bytes().to_vec(), version))).copied()
+    }
+
+    /// Whether this is an observation of a run that has ended. A liar can advance a node's calendar, so that the node retires
+    /// it early, and gets it again from a peer.
+    fn may_be_retired(&self, record: &SyncableState) -> bool {
+        if self.bad.is_none() || !record.state_type.stops_counting_at_death() {
+            return false;
+        }
+        let Some((latest, _)) = self.claimed.get(&record.source_node) else { return false };
+        let mut writes = self.written.get(&write_key(record)).into_iter().flatten();
+        writes.any(|(value, write)| {
+            value.as_ref().is_some_and(|(_, version)| *version == record.version)
+                && self.last_epoch(*write) < *latest
+        })
     }
 
     /// The write in a wrong epoch that the record's source has taken over.
