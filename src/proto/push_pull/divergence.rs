@@ -238,6 +238,10 @@ impl Protocol {
                 self.sync_state.purges.push_back(((part.of.clone(), source, epoch), dots));
                 self.cx.io.timers.set_by(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
             }
+            for batch in &mut unheld.batches {
+                self.restored.guesses.remove_from(&part.of, batch);
+            }
+            unheld.batches.retain(|batch| !batch.records.is_empty());
             let sent = !unheld.batches.is_empty();
             for mut batch in unheld.batches {
                 // A batch that cannot be signed is skipped; the next comparison finds it again.

@@ -72,6 +72,13 @@ impl ExpiryGuesses {
         of_type.map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records))).collect_map()
     }
 
+    /// Removes the records whose times to live are guessed. A peer that no longer stores one may have seen it expire.
+    pub(in crate::proto) fn remove_from(&self, of: &StateType, batch: &mut RecordBatch) {
+        if let Some(saved) = self.saved.get(&(of.clone(), batch.source.clone(), batch.epoch)) {
+            batch.records.retain(|record| record.deleted || !saved.contains_key(&record.seq));
+        }
+    }
+
     /// Forgets the guesses that a synced peer covers. It has sent their records, or they are bygone.
     pub(in crate::proto) fn settle(&mut self, of: &StateType, covered: &Vector) {
         self.saved.retain(|(guessed, source, epoch), records| {
