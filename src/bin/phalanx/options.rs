@@ -125,6 +125,7 @@ Examples:
 
 impl Cli {
     /// Whether an argument is a key or a value of shared state, and may be any text.
+    #[cfg_attr(not(feature = "agent"), expect(clippy::unused_self, reason = "only the agent has state"))]
     pub(crate) fn names_state(&self) -> bool {
         #[cfg(feature = "agent")]
         if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(asked)) = &self.command {
