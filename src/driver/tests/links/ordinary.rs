@@ -80,6 +80,11 @@ fn load_time(scene: &Scene) -> Duration {
 }
 
 fn detection_time(scene: &Scene) -> Duration {
+    let dying = 1 + usize::from(scene.odd_host == Some(OddHost::Dies));
+    let survivors = scene.links.zones.iter().sum::<usize>() - dying;
+    if survivors == 1 && scene.dead_zone > 0 {
+        return Duration::MAX; // a node that hears none of several members doubts itself, and its probes are void
+    }
     // Probes visit the dead hosts too, and each of those takes a turn.
     let dead_hosts = 2 * scene.dead_zone as u64;
     // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may miss it.
