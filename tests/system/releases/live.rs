@@ -554,7 +554,8 @@ async fn a_release_that_is_asked_to_widen_a_connection_answers_every_message() {
     until("they have met", || sender.is_alive(&to)).await;
     let requests = (0..300).map(|number| sender.request(&to, ["a", "b"][number % 2], "", LIMIT));
     for answer in futures_util::future::join_all(requests).await {
-        assert_eq!(answer.unwrap_err().kind(), phalanx::ErrorKind::Refused);
+        let error = answer.unwrap_err();
+        assert_eq!(error.kind(), phalanx::ErrorKind::Refused, "{error}");
     }
     let stats = || desk.json(&agent, &["stats"])["stats"].take();
     let version = run(&desk, &old, "--version", 0);
