@@ -39,10 +39,14 @@ fn slowest_update(scene: &Scene) -> Duration {
     let round_trip = scene.round_trip();
     let unacknowledged = usize::try_from(round_trip.as_millis() / PAUSE.as_millis()).unwrap() + 1;
     let in_flight = 2 * unacknowledged * (scene.links.value_len + 100);
-    let may_be_lost = scene.loss > 0 || scene.odd_host.is_some();
-    let has_second_copy = scene.links.value_len < PACKET && in_flight < PACKET;
-    if may_be_lost && !has_second_copy {
-        crossing(scene) + round_trip * 4 + ms(200)
+    let is_datagram = scene.links.value_len < PACKET;
+    let copies = if is_datagram && in_flight < PACKET { 2 } else { 1 };
+    let copies_at_risk = u8::from(scene.loss > 0) + u8::from(scene.odd_host.is_some());
+    let repaired = crossing(scene) + round_trip * 4 + ms(200);
+    if !is_datagram && scene.odd_host == Some(OddHost::Dies) {
+        repaired + secs(2) // for so long, a stream to a dead relay may look like one on a thin link
+    } else if copies_at_risk >= copies {
+        repaired
     } else if in_flight > 5 * PACKET {
         crossing(scene) + round_trip * 2 // slow start
     } else {
