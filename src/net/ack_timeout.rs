@@ -68,7 +68,11 @@ pub(super) async fn watch(shared: Arc<Shared>) {
                 endpoint::establish_flow(&conn.connection); // nothing happens the second time
             }
             let stats = conn.connection.stats();
-            shared.far_dials.note_connected(conn.connection.remote_address(), stats.path.min_rtt);
+            shared.far_dials.note_connected(
+                conn.connection.remote_address(),
+                stats.path.min_rtt,
+                stats.path.rtt,
+            );
             if age < FLOW.end {
                 shared.host.round_trip(&conn.peer, stats.path.min_rtt);
             }

@@ -23,6 +23,8 @@ use crate::{
 
 /// The most hosts, and the most addresses, that are remembered. Beyond it, all are forgotten and learnt again.
 const KNOWN_MAX: usize = 4_096;
+/// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of its thin link full.
+const CONGESTED: Duration = Duration::from_millis(500);
 /// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such dials calls each second.
 const ANSWER_FAR: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
@@ -52,13 +54,14 @@ impl FarDials {
         Self { has_zone, ..Self::default() }
     }
 
-    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration) {
+    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration, smoothed_rtt: Duration) {
         let mut hosts = lock(&self.hosts);
         if hosts.len() >= KNOWN_MAX {
             hosts.clear();
         }
         let ip = canonical(address).ip();
-        hosts.insert(ip, least_rtt >= FAR && !ip.is_loopback());
+        let is_far = least_rtt >= FAR || smoothed_rtt >= CONGESTED;
+        hosts.insert(ip, is_far && !ip.is_loopback());
     }
 
     pub(super) fn note_dial(&self, address: SocketAddr) {
@@ -155,9 +158,9 @@ mod tests {
     /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No host answers now.
     fn after_a_cut() -> FarDials {
         let dials = FarDials::new(false);
-        dials.note_connected(at(1), FAR / 10);
-        dials.note_connected(at(2), FAR);
-        dials.note_connected(at(3), FAR);
+        dials.note_connected(at(1), FAR / 10, FAR);
+        dials.note_connected(at(2), FAR, FAR);
+        dials.note_connected(at(3), FAR, FAR);
         for host in 1..=5 {
             dials.note_dial(at(host));
         }
@@ -188,6 +191,15 @@ mod tests {
             _ = dials.turn(at(3)) => {}
         }
         assert_eq!(begun.elapsed(), PAUSE_MAX);
+    }
+
+    #[test]
+    fn a_near_host_counts_as_far_until_its_queue_is_short_again() {
+        let dials = FarDials::new(false);
+        dials.note_connected(at(1), FAR / 10, CONGESTED);
+        assert!(dials.is_slow(at(1), ANSWER));
+        dials.note_connected(at(1), FAR / 10, CONGESTED / 2);
+        assert!(!dials.is_slow(at(1), ANSWER));
     }
 
     #[test]

@@ -57,6 +57,20 @@ mod slow {
         assert!(bed.run_until(secs(300), bed::Bed::is_one_cluster).await);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_near_node_behind_a_full_thin_link_returns_after_a_cut() {
+        let mut bed = scene::Scene::of(&[8, 1], ms(2)).bed();
+        assert!(story::start(&mut bed).await.is_empty());
+        bed.case.kbit = 256;
+        bed.world.network.set_bottleneck(bed.zone_links());
+        bed.write(0, (2, 250_000));
+        bed.run(secs(10)).await;
+        bed.cut_off(Some(1));
+        bed.run(secs(30)).await;
+        bed.cut_off(None);
+        assert!(bed.run_until(secs(300), |bed| bed.has_all_writes() && bed.is_one_cluster()).await);
+    }
+
     #[test]
     fn drawn_cases_keep_the_promises_of_links() {
         let mut failed = Vec::new();
