@@ -76,8 +76,8 @@ fn load_time(scene: &Scene) -> Duration {
     let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window);
     let time = scene.links.time_of(bytes) * 3 / 2 + round_trips + ms(300);
     match scene.odd_host {
-        // From 2 Mbit/s on, its neighbours wait for its share of the load.
-        Some(OddHost::Slow(kbit @ 2_000..)) => time * 2 + secs(3) + ms(bytes as u64 * 8 / kbit) / 2,
+        // From 2 Mbit/s on, its neighbours wait for its share of the load, which it sends to each of them.
+        Some(OddHost::Slow(kbit @ 2_000..)) => time * 2 + secs(3) + ms(bytes as u64 * 8 / kbit),
         Some(OddHost::Slow(_)) => time * 2 + secs(3), // its share crosses again
         _ => time,
     }
