@@ -239,8 +239,14 @@ async fn balancers_with_agents_fail_no_more_requests_than_alone() {
     }
     twins.measure("a reload").await;
     twins.desk.write("haproxy-0.state", "1\n");
-    for (host, name) in twins.hosts.iter().zip(["haproxy-0.cfg", "haproxy-1.cfg"]) {
+    for name in ["haproxy-0.cfg", "haproxy-1.cfg"] {
         twins.desk.write(name, twins.desk.read(name).replace("nbthread 1", "nbthread 1\n    zero-warning"));
+    }
+    until("the agent has removed the rows of failed checks", || {
+        !twins.desk.read("haproxy-1.state").contains(" db-1 ")
+    })
+    .await;
+    for host in &twins.hosts[..2] {
         host.programs[0].reload_haproxy().await;
     }
     twins.settle(|judge| judge == Judge::Agents).await;
