@@ -400,12 +400,14 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         let has_rule = |agent| desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
         let is_whole = |agent| desk.status(agent, &NODES) == ["alive"; 3] && has_rule(agent);
         until("all have the rule", || agents.iter().all(is_whole)).await;
-        // The new process gets its share after some seconds. The bound holds before that too.
-        until("a client gets nearly all of its quota", || {
+        // The new process gets its share after some seconds. Until then keepers change, and each may grant the last
+        // two tokens again (docs/limit-bounds.md).
+        let most = 30 + 2 * NODES.len();
+        until("a client gets nearly all of its quota, and no more", || {
             client += 1;
             let passed = ports.iter().cycle().take(60).filter(|port| is_allowed(**port, client)).count();
-            assert!(passed <= 30, "{passed} passed with {} new nodes", step + 1);
-            passed >= 28
+            assert!(passed <= most, "{passed} passed with {} new nodes", step + 1);
+            (28..=30).contains(&passed)
         })
         .await;
     }
