@@ -1,4 +1,4 @@
-//! Keeps handshakes from filling a thin link to another site.
+//! Keeps handshakes from filling a thin link to another site, or to a congested host.
 //!
 //! A dial whose answer is late sends 10 kB and more, and so does its peer. A few such dials fill the link's queue, until no
 //! handshake ends in time. All are then repeated, so that state would last. Two rules end it:
