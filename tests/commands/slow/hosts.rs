@@ -241,10 +241,11 @@ async fn a_node_that_requires_lists_renews_at_a_later_issuer_and_starts_again() 
 async fn a_revoked_issuer_enrols_nobody_and_its_nodes_move_to_another() {
     let desk = office();
     let fra = desk.issuer("fra", &[], "").await;
-    let lon = desk.issuer("lon", &[&fra], "").await;
+    create_issuer(&desk, "lon", &format!("--seed {}", fra.address));
     desk.line("token --group pods --zone fra --out token", 0);
     desk.joiner("pod", "token");
     let _pod = start(&desk, "pod").await;
+    let lon = start(&desk, "lon").await; // had it run before, it might have enrolled the pod
     let id = id_of(&desk, "pod");
     until("it is a member", || is_alive(&desk, &lon, &id)).await;
     let first = desk.read("pod/state/tls/cert.pem");
