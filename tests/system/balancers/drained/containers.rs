@@ -138,7 +138,6 @@ async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connect
 async fn a_second_nginx_that_the_agent_cannot_tell_from_its_own_is_no_stop() {
     let Some(host) = nginx_with_agent_as_nobody("").await else { return };
     let Some(_second) = nginx_with_agent_as_nobody("").await else { return };
-    host.run(&["drain", "web-1"]); // an agent that has found an nginx does not search again while it is idle
     let balancers = || host.desk.run(host.agent.as_ref().unwrap(), &["balancers", "--json"], "").out;
     until("the agent has seen the second nginx", || balancers().contains("pid-file")).await;
     host.is_unknown("web-1", "set `pid-file`");
