@@ -27,6 +27,9 @@ const AS_NOBODY: [&str; 6] = [
     "--inh-caps=+dac_override,+kill",
     "--ambient-caps=+dac_override,+kill",
 ];
+/// Stalls each new worker of nginx while it has the workers' user already, and still the master's title.
+const WITH_SLOW_WORKERS: [&str; 6] =
+    ["strace", "-D", "-f", "--output=/dev/null", "--trace=prctl", "--inject=prctl:delay_exit=1s"];
 
 /// Asserts that `doctor`, run where the agent runs, fails with a fault that has this text.
 fn has_fault(host: &Host, text: &str) {
@@ -114,21 +117,23 @@ async fn an_haproxy_of_which_the_agent_has_only_the_socket_proves_no_drain() {
 }
 
 /// Starts nginx with an agent that may not look into its master. `settings` continue the template's table.
-async fn nginx_with_agent_as_nobody(settings: &str) -> Option<Host> {
+async fn nginx_with_agent_as_nobody(settings: &str, wrapper: &'static [&str]) -> Option<Host> {
     let mut host = Host::new(|desk, _| Program::nginx(desk)).await.filter(|_| has_containers())?;
     host.program.table = format!(
         "[[template]]\nname = 'nginx'\nprocess = 'nginx'\nsource = 'upstream.conf.tmpl'\n\
          target = 'upstream.conf'\ncommand = 'kill -HUP $(cat nginx.pid)'\n{settings}\n"
     );
+    host.program.wrapper = wrapper;
     host.agent_wrapper = &AS_NOBODY;
     std::os::unix::fs::chown(host.desk.dir.path(), Some(65534), None).unwrap();
     host.start(2).await;
+    host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
     Some(host)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connection() {
-    let Some(host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'").await else { return };
+    let Some(host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'", &[]).await else { return };
     host.settle().await;
     let _monitor = TcpStream::connect(host.backends[0].address).unwrap();
     host.drain(&["web-1", "--strict"], &[0]).await;
@@ -136,8 +141,8 @@ async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connect
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_second_nginx_that_the_agent_cannot_tell_from_its_own_is_no_stop() {
-    let Some(host) = nginx_with_agent_as_nobody("").await else { return };
-    let Some(_second) = nginx_with_agent_as_nobody("").await else { return };
+    let Some(host) = nginx_with_agent_as_nobody("", &WITH_SLOW_WORKERS).await else { return };
+    let Some(_second) = nginx_with_agent_as_nobody("", &[]).await else { return };
     let balancers = || host.desk.run(host.agent.as_ref().unwrap(), &["balancers", "--json"], "").out;
     until("the agent has seen the second nginx", || balancers().contains("pid-file")).await;
     host.is_unknown("web-1", "set `pid-file`");

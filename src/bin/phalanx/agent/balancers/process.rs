@@ -11,7 +11,10 @@ use std::{
 const STATE: usize = 0;
 const PARENT: usize = 1;
 const GROUP: usize = 2;
+const FLAGS: usize = 6;
 const STARTED: usize = 19;
+/// The flag `PF_FORKNOEXEC`.
+const FORKED_WITHOUT_EXEC: u32 = 0x40;
 /// A program forks at most twice on its way to a worker: into the background, and from the master.
 const FORKS_MAX: usize = 2;
 
@@ -81,6 +84,11 @@ impl HostProcess {
 
     pub(super) fn group(self) -> Option<u32> {
         field(self.id, GROUP)
+    }
+
+    /// Whether the process has executed no program since it was forked.
+    pub(super) fn is_fork(self) -> bool {
+        field(self.id, FLAGS).is_some_and(|flags: u32| flags & FORKED_WITHOUT_EXEC != 0)
     }
 
     /// The id by which the process knows itself, which is another one in a container.

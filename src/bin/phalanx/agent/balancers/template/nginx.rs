@@ -23,7 +23,14 @@ pub(super) fn is_name(name: &str) -> bool {
     name == "nginx" || name == "openresty"
 }
 
+/// A new worker has its master's title until it has set itself up. The new master of an upgrade is a master's child too,
+/// but it has executed the program.
 pub(super) fn is_master(process: HostProcess) -> bool {
+    let is_worker = || process.is_fork() && process.parent().is_some_and(has_master_title);
+    has_master_title(process) && !is_worker()
+}
+
+fn has_master_title(process: HostProcess) -> bool {
     process.title().starts_with(MASTER)
 }
 
