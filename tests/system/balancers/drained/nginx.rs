@@ -11,6 +11,8 @@ use crate::support::{
 };
 
 const TEMPLATE: &str = "upstream.conf.tmpl";
+/// Takes the place of the generated file's `include`. Its pattern has that file's ending, but does not match it.
+const WITHOUT_THE_FILE: &str = "upstream web { server @0; server @1; } include extra*.conf;";
 
 async fn configured() -> Option<Host> {
     Host::new(|desk, _| Program::nginx(desk)).await
@@ -150,7 +152,7 @@ impl Drop for Orphans {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_nginx_that_does_not_include_the_file_is_unknown() {
     let Some(mut host) = configured().await else { return };
-    let correct = host.edit("nginx.conf", "include upstream.conf;", "upstream web { server @0; server @1; }");
+    let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
     host.start(2).await;
     host.is_unknown("web-1", "no process \"nginx\" that reads");
     assert!(host.doctor().contains("no process \"nginx\" that reads the file"));
@@ -160,4 +162,24 @@ async fn an_nginx_that_does_not_include_the_file_is_unknown() {
     host.write("nginx.conf", &correct.replace("upstream.conf", "sites.conf"));
     host.program.restart().await;
     host.drain(&["web-1"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_was_guessed_before_the_file_existed_has_not_stopped() {
+    let Some(mut host) = configured().await else { return };
+    host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    // Under its other name, this nginx is the only one among those of all tests.
+    host.write("renamed", "ln -s \"$1\" openresty && shift && exec ./openresty \"$@\"");
+    host.program.wrapper = &["sh", "renamed"];
+    host.program.generated = None;
+    host.program.table = format!(
+        "[[template]]\nname = 'nginx'\nprocess = 'openresty'\nsource = '{TEMPLATE}'\n\
+         target = 'upstream.conf'\ncheck = 'test -e passes'\ncommand = 'kill -HUP $(cat nginx.pid)'\n"
+    );
+    host.start(2).await;
+    host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
+    host.is_unknown("web-1", "the check failed");
+    host.write("passes", "");
+    host.is_unknown("web-2", "no process \"openresty\" that reads");
+    host.uses(1).await;
 }

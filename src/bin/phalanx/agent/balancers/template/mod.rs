@@ -6,6 +6,7 @@ mod evidence;
 mod language;
 mod load;
 mod nginx;
+mod nginx_config;
 mod process_finder;
 mod settings;
 mod source;

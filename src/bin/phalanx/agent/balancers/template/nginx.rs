@@ -1,11 +1,8 @@
 //! Recognises nginx's processes by their titles, and finds out whether one includes a file.
 
-use std::{
-    fs,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
+use super::nginx_config::NginxConfig;
 use crate::agent::balancers::process::HostProcess;
 
 /// The titles of a worker before a reload has replaced it, and after.
@@ -16,8 +13,6 @@ const MASTER: &str = "nginx: master process";
 const TITLED: &str = "nginx: ";
 /// With these options nginx exits without serving.
 const ONE_SHOT_OPTIONS: [&str; 5] = ["-s", "-t", "-T", "-v", "-V"];
-/// The most files of one configuration that are searched.
-const FILES_MAX: usize = 10_000;
 
 pub(super) fn is_name(name: &str) -> bool {
     name == "nginx" || name == "openresty"
@@ -69,72 +64,6 @@ fn includes(process: HostProcess, words: &[String], target: &Path) -> Option<boo
         Some(file) => vec![prefix.join(file)],
         None => vec![prefix.join("conf/nginx.conf"), beside_program, "/etc/nginx/nginx.conf".into()],
     };
-    // In a container, paths begin at another root.
     let root = Some(process.path("root")).filter(|root| root.exists()).unwrap_or_else(|| "/".into());
-    let rooted = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
-    let main = files.iter().find(|file| rooted(file).exists())?;
-    let target = std::path::absolute(target).ok()?;
-    let own = identity(&target)?;
-    // A container can have a copy at the same path.
-    let is_same_there = identity(&rooted(&target)) == Some(own);
-    let mut found = vec![rooted(main)];
-    for at in 0..FILES_MAX {
-        let Some(file) = found.get(at) else { return Some(false) };
-        let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
-        let code = text.lines().filter_map(|line| line.split('#').next());
-        let words: Vec<_> = code
-            .flat_map(|line| line.split(is_separator))
-            .filter(|it| !it.is_empty())
-            .map(Path::new)
-            .collect();
-        if identity(file) == Some(own) || (is_same_there && words.contains(&&*target)) {
-            return Some(true);
-        }
-        for pair in words.windows(2).filter(|pair| pair[0] == Path::new("include")) {
-            found.extend(matching(&rooted(&main.parent()?.join(pair[1]))));
-        }
-    }
-    None
-}
-
-fn is_separator(c: char) -> bool {
-    c.is_whitespace() || ";{}\"'".contains(c)
-}
-
-/// The files that a pattern matches. A part with a wildcard is taken to match every name with its ending.
-fn matching(pattern: &Path) -> Vec<PathBuf> {
-    let (Some(parent), Some(name)) = (pattern.parent(), pattern.file_name()) else {
-        return vec![pattern.into()];
-    };
-    let name = name.to_string_lossy();
-    let mut paths = Vec::new();
-    for dir in matching(parent) {
-        let Some((_, ending)) = name.rsplit_once(['*', '?', ']']) else {
-            paths.push(dir.join(&*name));
-            continue;
-        };
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        let fits = |name: &str| name.ends_with(ending) && !name.starts_with('.');
-        paths.extend(entries.filter(|it| it.file_name().to_str().is_some_and(fits)).map(|it| it.path()));
-    }
-    paths
-}
-
-fn identity(path: &Path) -> Option<(u64, u64)> {
-    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pattern_matches_in_every_part_and_no_hidden_file() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("site")).unwrap();
-        for name in ["a.conf", "a.bak", ".a.conf"] {
-            fs::write(dir.path().join("site").join(name), "").unwrap();
-        }
-        assert_eq!(matching(&dir.path().join("*/*.conf")), [dir.path().join("site/a.conf")]);
-    }
+    NginxConfig::find(root, files)?.includes(target)
 }

@@ -197,6 +197,7 @@ impl Finder {
     }
 
     fn find_running(&mut self) {
+        let guess = self.found.first().copied().filter(|_| self.is_guessing());
         self.found = self.namesakes();
         self.found.cold_sort();
         if self.is_nginx || self.pid_file.is_some() {
@@ -207,6 +208,10 @@ impl Finder {
                     || (self.orphaned.contains(&process.group()) && nginx::is_orphan(*process))
             };
             self.found = self.found.iter().copied().filter(is_own).collect();
+        }
+        // A guess that still runs, but no longer counts, does not read the target. That is no stop of the program.
+        if self.found.is_empty() && self.doubt.is_none() && guess.is_some_and(nginx::is_master) {
+            self.has_run = false;
         }
         self.has_run |= !self.found.is_empty();
     }
