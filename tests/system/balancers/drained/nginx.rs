@@ -183,3 +183,20 @@ async fn an_nginx_that_was_guessed_before_the_file_existed_has_not_stopped() {
     host.is_unknown("web-2", "no process \"openresty\" that reads");
     host.uses(1).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_restarts_without_the_file_has_not_stopped() {
+    let Some(mut host) = configured().await else { return };
+    // In a shared process group, another nginx's workers could pass for its orphans.
+    host.program.wrapper = &["setsid"];
+    host.start(2).await;
+    host.settle().await;
+    host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
+    let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    host.program.restart().await;
+    host.is_unknown("web-1", "no process \"nginx\" that reads");
+    host.uses(0).await;
+    host.write("nginx.conf", &correct);
+    host.program.restart().await;
+    host.drain(&["web-1"], &[0]).await;
+}

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use super::nginx_config::NginxConfig;
+use super::nginx_config::{ConfigPlace, NginxConfig};
 use crate::agent::balancers::process::HostProcess;
 
 /// The titles of a worker before a reload has replaced it, and after.
@@ -40,7 +40,15 @@ pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
     if !is_master(process) {
         return Some(false);
     }
-    includes(process, &process.words(), target)
+    config(process, &process.words())?.includes(target)
+}
+
+/// The place of a master's configuration; `None` for any other process.
+pub(super) fn config_place(process: HostProcess) -> Option<ConfigPlace> {
+    if !is_master(process) {
+        return None;
+    }
+    config(process, &process.words())?.into_place()
 }
 
 /// Whether a process is about to become a master, and may have read the target already.
@@ -50,11 +58,11 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
     if words.is_empty() || is_one_shot || words.join(" ").starts_with(TITLED) {
         return false;
     }
-    includes(process, &words, target) != Some(false)
+    config(process, &words).and_then(|config| config.includes(target)) != Some(false)
 }
 
-/// Searches the configuration that a process names in the `words` of its command line.
-fn includes(process: HostProcess, words: &[String], target: &Path) -> Option<bool> {
+/// Finds the configuration that a process names in the `words` of its command line.
+fn config(process: HostProcess, words: &[String]) -> Option<NginxConfig> {
     let option = |name: &str| words.iter().skip_while(|word| *word != name).nth(1);
     let prefix =
         fs::read_link(process.path("cwd")).unwrap_or_default().join(option("-p").map_or("", String::as_str));
@@ -65,5 +73,5 @@ fn includes(process: HostProcess, words: &[String], target: &Path) -> Option<boo
         None => vec![prefix.join("conf/nginx.conf"), beside_program, "/etc/nginx/nginx.conf".into()],
     };
     let root = Some(process.path("root")).filter(|root| root.exists()).unwrap_or_else(|| "/".into());
-    NginxConfig::find(root, files)?.includes(target)
+    NginxConfig::find(root, files)
 }

@@ -22,11 +22,22 @@ pub(super) struct NginxConfig {
     main: PathBuf,
 }
 
+/// The place of a main file, which outlasts edits and restarts.
+#[derive(PartialEq, Eq)]
+pub(super) struct ConfigPlace {
+    root: (u64, u64),
+    main: PathBuf,
+}
+
 impl NginxConfig {
     /// The configuration whose main file is the first of the candidates that exists.
     pub(super) fn find(root: PathBuf, candidates: Vec<PathBuf>) -> Option<Self> {
         let main = candidates.into_iter().find(|file| rooted(&root, file).exists())?;
         Some(Self { root, main })
+    }
+
+    pub(super) fn into_place(self) -> Option<ConfigPlace> {
+        Some(ConfigPlace { root: identity(&self.root)?, main: self.main })
     }
 
     /// Whether the configuration includes the target or names its path; `None` if that depends on something unreadable.

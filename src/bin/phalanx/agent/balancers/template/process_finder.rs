@@ -12,7 +12,7 @@ use std::{
 
 use phalanx::for_command::cold::ColdSort as _;
 
-use super::{TemplateSettings, nginx};
+use super::{TemplateSettings, nginx, nginx_config::ConfigPlace};
 use crate::agent::balancers::{
     mounts::{self, MountedFile},
     process::{HostProcess, in_any_listing},
@@ -41,6 +41,8 @@ pub(super) struct Finder {
     found: Vec<HostProcess>,
     /// All processes of the same name when the program last ran, if it has a pid file.
     known: Vec<HostProcess>,
+    /// The place of the configuration with which nginx last ran.
+    config: Option<ConfigPlace>,
     /// This run of the agent has seen the program.
     pub(super) has_run: bool,
     pub(super) doubt: Option<SearchDoubt>,
@@ -197,9 +199,9 @@ impl Finder {
     }
 
     fn find_running(&mut self) {
-        let guess = self.found.first().copied().filter(|_| self.is_guessing());
         self.found = self.namesakes();
         self.found.cold_sort();
+        let candidate = self.master_with_last_config();
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();
             let is_own = |process: &HostProcess| {
@@ -209,11 +211,18 @@ impl Finder {
             };
             self.found = self.found.iter().copied().filter(is_own).collect();
         }
-        // A guess that still runs, but no longer counts, does not read the target. That is no stop of the program.
-        if self.found.is_empty() && self.doubt.is_none() && guess.is_some_and(nginx::is_master) {
+        if let Some(oldest) = self.found.first() {
+            self.has_run = true;
+            self.config = nginx::config_place(*oldest).or(self.config.take());
+        } else if self.doubt.is_none() && candidate.is_some_and(nginx::is_master) {
+            // nginx still runs, but is not known to read the target. That must not count as a stop.
             self.has_run = false;
         }
-        self.has_run |= !self.found.is_empty();
+    }
+
+    fn master_with_last_config(&self) -> Option<HostProcess> {
+        let last = self.config.as_ref()?;
+        self.found.iter().copied().find(|process| nginx::config_place(*process).as_ref() == Some(last))
     }
 
     /// The program's main processes. There are two while nginx upgrades its binary.
