@@ -17,7 +17,7 @@ use crate::{
 const DAY: Duration = Duration::from_secs(60);
 /// The days after which the calendar of faults repeats.
 const SEASON: usize = 45;
-/// The number of lasting keys above which one is removed for each new one.
+/// The number of lasting keys down to which a writer removes before it adds one.
 const KEYS: usize = 12;
 /// The nodes that write a lasting key each day.
 const WRITERS: usize = 4;
@@ -129,7 +129,9 @@ impl Pods<'_> {
         let (pid, key) = (self.hosts[host], format!("k{:012}", self.world.now));
         let mut writes = vec![(StateType::HEALTH, None), (StateType::CONNTRACK, Some(DAY / 20))];
         if self.world.rng.usize(..self.hosts.len()) < WRITERS {
-            if let Some(old) = self.world.rng.choice(&self.keys).filter(|_| self.keys.len() > KEYS).cloned()
+            // A key from the other side of a cut cannot be removed. Later writers make up for that.
+            while self.keys.len() > KEYS
+                && let Some(old) = self.world.rng.choice(&self.keys).cloned()
                 && self.world.command(pid, |core, now| core.remove(&routes(), &old, now)).is_some()
             {
                 self.keys.remove(&old);
