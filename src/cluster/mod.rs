@@ -88,7 +88,7 @@ impl Cluster {
     }
 
     fn read<R: Default>(&self, read: impl FnOnce(&Core) -> R) -> R {
-        self.driver().read(read).unwrap_or_default()
+        self.driver().read_core(read).unwrap_or_default()
     }
 }
 

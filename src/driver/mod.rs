@@ -258,12 +258,12 @@ impl Driver {
     }
 
     /// Reads from the core; `None` if the node is not running.
-    pub(crate) fn read<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
-        self.lifecycle.readable()?.read(read)
+    pub(crate) fn read_core<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
+        self.lifecycle.readable()?.read_core(read)
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
-        if let Some(running) = self.read(Protocol::local_node) {
+        if let Some(running) = self.read_core(Protocol::local_node) {
             return running;
         }
         let setup = self.setup();

@@ -144,7 +144,7 @@ impl Running {
     }
 
     pub(super) fn advertised(&self) -> SocketAddr {
-        self.read(|protocol| protocol.local_node().address).unwrap_or(self.bound)
+        self.read_core(|protocol| protocol.local_node().address).unwrap_or(self.bound)
     }
 
     /// Spawns a task that is aborted when the run ends.
@@ -214,7 +214,7 @@ impl Running {
     }
 
     /// Reads from the core. `None` once the run has ended.
-    pub(super) fn read<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
+    pub(super) fn read_core<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
         self.core.lock().as_ref().map(|core| read(&core.protocol))
     }
 
@@ -222,7 +222,7 @@ impl Running {
         &self,
         fits: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<Vec<(NodeId, Presence, Instant)>> {
-        let presences = self.read(|protocol| protocol.presences(fits))?.into_iter();
+        let presences = self.read_core(|protocol| protocol.presences(fits))?.into_iter();
         let since = |(id, presence): (NodeId, Presence)| {
             let since = self.clock.instant(presence.since).unwrap_or_else(clock::monotonic);
             (id, presence, since)

@@ -25,21 +25,21 @@ pub(crate) struct MemberValues {
 /// Reads.
 impl Driver {
     pub(crate) fn is_synced(&self) -> bool {
-        self.read(Protocol::is_synced) == Some(true)
+        self.read_core(Protocol::is_synced) == Some(true)
     }
 
     pub(crate) fn cluster_view(&self) -> Option<ClusterView> {
-        self.read(Protocol::view)
+        self.read_core(Protocol::view)
     }
 
     /// Whether the node runs, and knows no other member in any status.
     pub(crate) fn is_alone(&self) -> bool {
-        self.read(|protocol| protocol.nodes().len()) == Some(1)
+        self.read_core(|protocol| protocol.nodes().len()) == Some(1)
     }
 
     /// The reason why no direct answer can come from a node, if the membership knows one.
     pub(crate) fn why_unreachable(&self, node: &NodeId) -> Option<String> {
-        self.read(|protocol| {
+        self.read_core(|protocol| {
             let member = protocol.node(node)?;
             if let Some(helper) = member.reached_through {
                 return Some(format!("it is reached only through {helper}"));
@@ -52,13 +52,13 @@ impl Driver {
 
     #[cfg(feature = "metrics")]
     pub(crate) fn record_counts(&self) -> Option<BTreeMap<StateType, usize>> {
-        self.read(Protocol::state_types)
+        self.read_core(Protocol::state_types)
     }
 
     /// The record or the tombstone under a key.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
-        self.read(|protocol| protocol.last_write(of, key))?
+        self.read_core(|protocol| protocol.last_write(of, key))?
     }
 
     /// Drops the puts of this node's registers that the store no longer has, and the removals of those that it has again.
@@ -74,8 +74,9 @@ impl Driver {
                 change.record().filter(is_own).is_none_or(|record| is_stored(record) == is_put)
             });
         };
-        let read =
-            self.read(|core| retain(&|it| core.as_store().is_live(&it.state_type, &it.key, &it.source_node)));
+        let read = self.read_core(|core| {
+            retain(&|it| core.as_store().is_live(&it.state_type, &it.key, &it.source_node))
+        });
         if read.is_none() {
             retain(&|_| false);
         }
@@ -87,7 +88,7 @@ impl Driver {
         key: &str,
         tags_match: fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<MemberValues> {
-        self.read(|protocol| {
+        self.read_core(|protocol| {
             let mut found = MemberValues {
                 values: BTreeMap::new(),
                 members: protocol.presences(|_| true),

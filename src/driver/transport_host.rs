@@ -97,7 +97,7 @@ impl TransportHost for RunHost {
         // The transport briefly outlives its run. No peer admits this introduction.
         let Some(run) = self.run() else { return bare_introduction("", NodeId::random(), 0) };
         // A stopping node's socket closes before a peer can act on the fallback.
-        run.read(|protocol| protocol.introduction(peer))
+        run.read_core(|protocol| protocol.introduction(peer))
             .unwrap_or_else(|| bare_introduction(&run.cluster, run.node_id.clone(), run.epoch))
     }
 
@@ -106,11 +106,11 @@ impl TransportHost for RunHost {
             // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is gone.
             return Judgement::Refuse(CloseCode::RESTARTING, "another process has this node".into());
         };
-        if run.read(Protocol::has_signed_claim) == Some(false) {
+        if run.read_core(Protocol::has_signed_claim) == Some(false) {
             return Judgement::Refuse(CloseCode::RESTARTING, "this node waits for its signing key".into());
         }
         let now = run.clock.now();
-        run.read(|protocol| protocol.judge(peer, now))
+        run.read_core(|protocol| protocol.judge(peer, now))
             .unwrap_or_else(|| Judgement::Refuse(CloseCode::LEFT, "this node is stopping".into()))
     }
 

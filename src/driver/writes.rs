@@ -34,7 +34,7 @@ impl Driver {
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
             self.step_of_batch(|protocol, now| protocol.check_many(slice, now)).unwrap_or(Ok(()))?;
         }
-        self.read(|protocol| protocol.refuse_many(&samples)).unwrap_or(Ok(()))?;
+        self.read_core(|protocol| protocol.refuse_many(&samples)).unwrap_or(Ok(()))?;
         let mut states = states.into_iter();
         let mut accepted = 0;
         while states.len() > 0 {
@@ -135,8 +135,8 @@ impl Driver {
             waiting.wait_for(|oldest| *oldest > written).await.map(drop).map_err(|_| Error::NotRunning)?;
             // With a key in a device, records of signed types go from the outbox to the key's queue.
             let last = |protocol: &Protocol| types.iter().find_map(|of| protocol.last_to_sign(of));
-            let last = driver.upgrade().and_then(|driver| driver.read(last)).flatten();
-            let oldest = || driver.upgrade()?.read(Protocol::oldest_to_sign);
+            let last = driver.upgrade().and_then(|driver| driver.read_core(last)).flatten();
+            let oldest = || driver.upgrade()?.read_core(Protocol::oldest_to_sign);
             while oldest().ok_or(Error::NotRunning)?.zip(last).is_some_and(|(oldest, last)| oldest <= last) {
                 waiting.changed().await.map_err(|_| Error::NotRunning)?;
             }

@@ -53,7 +53,7 @@ impl OpenMaps {
             return Ok(Arc::clone(open));
         }
         let of = id.0.clone();
-        driver.read(|core| check_kind(core, &of)).transpose()?;
+        driver.read_core(|core| check_kind(core, &of)).transpose()?;
         let link = self.start_thread(driver)?;
         let mut replicas = write(&self.replicas);
         Ok(Arc::clone(replicas.entry(id).or_insert_with(|| Replica::new(driver, link, of, empty()))))

@@ -4,7 +4,7 @@ use super::{Source, none, sources};
 
 const NAMES: [&str; 2] = ["Protocol", "Core"];
 /// Calls that pass the core to a closure, which need not name its type.
-const CALLS: [&str; 5] = [".command(", ".read(|", ".read(move|", "driver.read(", "driver().read("];
+const CALLS: [&str; 2] = [".command(", ".read_core("];
 
 #[test]
 fn tables_and_the_control_socket_reach_the_core_only_by_named_methods() {
@@ -30,10 +30,11 @@ fn each_way_to_the_core_is_found() {
         ("src/lb/a.rs", "use crate::driver::Core;", 1),
         ("src/lb/a.rs", "fn f(core: &Protocol) {}", 1),
         ("src/lb/a.rs", "node.command(write);", 1),
-        ("src/control/a.rs", "cluster.driver()\n    .read(look);", 1),
-        ("src/control/a.rs", "node.read(|core| core.nodes());", 1),
+        ("src/control/a.rs", "cluster.driver()\n    .read_core(look);", 1),
+        ("src/control/a.rs", "node.read_core(|core| core.nodes());", 1),
+        ("src/lb/a.rs", "table.read(|state| state.len());", 0),
         ("src/lb/a.rs", "registry.read(driver); KeeperProtocol::new();", 0),
-        ("src/map/a.rs", "driver.read(Core::is_synced);", 0),
+        ("src/map/a.rs", "driver.read_core(Core::is_synced);", 0),
     ] {
         assert_eq!(faults(&Source::new(path, raw)).len(), expected, "{raw}");
     }

@@ -27,9 +27,9 @@ type Measure = fn(&[&Source]) -> Vec<String>;
 
 const MEASURES: [(&str, Measure, usize); 9] = [
     ("import circles", import_circles, 0),
-    ("entries in `src`", |sources| entries("src/", sources), 18),
-    ("entries in `src/proto`", |sources| entries("src/proto/", sources), 22),
-    ("methods of `Protocol`", methods_of_protocol, 303),
+    ("entries in `src`", |sources| entries("src/", sources), 24),
+    ("entries in `src/proto`", |sources| entries("src/proto/", sources), 28),
+    ("methods of `Protocol` that other files can call", shared_methods, 266),
     ("direct calls upwards among the core's rooms", upward_calls, 0),
     ("hooks", hooks, 10),
     ("kinds of timer", kinds_of_timer, 40),
@@ -49,10 +49,6 @@ fn each_measure_is_within_its_limit() {
             faults.push(format!("more than {limit} {name}:\n  {}", found.join("\n  ")));
         }
     }
-    let is_product =
-        |source: &&&Source| !["src/dev/", "/testing/"].iter().any(|tools| source.path.contains(tools));
-    let lines = sources.iter().filter(is_product).flat_map(|source| source.product.lines());
-    println!("| lines of code in the product | {} | |", lines.filter(|line| !line.trim().is_empty()).count());
     none(&faults);
 }
 
@@ -143,16 +139,46 @@ fn lines_in<'a>(head: &str, source: &'a Source) -> Vec<&'a str> {
     blocks.flat_map(|block| block.lines().take_while(|line| *line != "}")).collect()
 }
 
-/// The names of a file's methods of `Protocol`, without those that only tests have.
-fn methods(source: &Source) -> Vec<String> {
-    let lines =
-        lines_in("impl Protocol {\n", source).into_iter().filter(|_| !source.path.contains("/testing/"));
-    let heads = lines.filter(|line| !line.starts_with("     ")).filter_map(|line| line.split_once("fn "));
-    heads.filter_map(|(_, head)| head.split(['(', '<']).next()).map(Into::into).collect()
+/// The qualifiers and the name of each of a file's methods of `Protocol`, without those that only tests have.
+fn method_heads(source: &Source) -> Vec<(&str, &str)> {
+    if source.path.contains("/testing/") {
+        return Vec::new();
+    }
+
+    lines_in("impl Protocol {\n", source)
+        .into_iter()
+        .filter(|line| !line.starts_with("     "))
+        .filter_map(|line| line.split_once("fn "))
+        .filter_map(|(qualifiers, rest)| Some((qualifiers, rest.split(['(', '<']).next()?)))
+        .collect()
 }
 
-fn methods_of_protocol(sources: &[&Source]) -> Vec<String> {
-    sources.iter().flat_map(|source| methods(source)).collect()
+fn methods(source: &Source) -> Vec<String> {
+    method_heads(source).into_iter().map(|(_, name)| name.into()).collect()
+}
+
+/// The methods that are visible outside their file. Private steps do not count, so a long method can be split.
+fn shared_methods(sources: &[&Source]) -> Vec<String> {
+    let mut shared = Vec::new();
+    for source in sources {
+        for (qualifiers, name) in method_heads(source) {
+            if qualifiers.contains("pub") || is_called_by_child(name, source, sources) {
+                shared.push(name.into());
+            }
+        }
+    }
+    shared
+}
+
+/// Whether a child module calls a method, as it may even if the method is private.
+fn is_called_by_child(method: &str, parent: &Source, sources: &[&Source]) -> bool {
+    let folder = format!("{}/", module_of(parent));
+    let call = format!(".{method}(");
+
+    sources
+        .iter()
+        .filter(|source| source.path != parent.path && source.path.starts_with(&folder))
+        .any(|child| child.product.contains(&call))
 }
 
 fn hooks(sources: &[&Source]) -> Vec<String> {
@@ -260,11 +286,13 @@ fn the_measures_of_the_core_count_their_cases_and_no_others() {
     let sources = [
         file("push_pull/a", "    fn high(&self) { self.low(); self.sync.x(); }"),
         file("records/a", "    pub(super) fn low<T>(&self) { self\n.high(); self.gossip.x(); self.hook(); }"),
+        file("records/mod", "    fn inherited(&self) {}\n    fn step(&self) { self.step(); }"),
+        file("records/b", "    fn child(&self) { self.inherited(); }"),
         file("hooks", "    fn hook(&self) { self.high(); }\n    #[cfg(test)]\n    fn tested() {}"),
         Source::new("src/proto/timers.rs", "enum Timer {\n    /// A comment.\n    A,\n    B(u64),\n}"),
     ];
     let sources = sources.each_ref();
-    assert_eq!(methods_of_protocol(&sources), ["high", "low", "hook"]);
+    assert_eq!(shared_methods(&sources), ["low", "inherited"]);
     assert_eq!(upward_calls(&sources), ["src/proto/records/a.rs: high", "src/proto/records/a.rs: gossip"]);
     assert_eq!(hooks(&sources), ["hook"]);
     assert_eq!(kinds_of_timer(&sources), ["A,", "B(u64),"]);

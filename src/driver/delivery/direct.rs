@@ -134,7 +134,7 @@ impl Driver {
                 Arc::clone(&self.channels).ask_own(to.clone(), head.clone(), message, Arc::clone(sent));
             return Ok(Ok(Box::pin(asking)));
         }
-        let peer = run.read(|protocol| protocol.node(to)).ok_or(Error::NotRunning)?;
+        let peer = run.read_core(|protocol| protocol.node(to)).ok_or(Error::NotRunning)?;
         let peer = match peer {
             None => return Ok(Err(DirectFault::UnknownNode)),
             Some(NodeInfo { status: status @ (NodeStatus::Dead | NodeStatus::Left), .. }) => {

@@ -135,7 +135,7 @@ impl MapQueue {
     pub(crate) fn read_page(&self, driver: &Driver, first: u32) -> bool {
         let Some(run) = driver.lifecycle.readable() else { return false };
         run.give_way();
-        run.read(|core| self.push_page(core, first)).is_some()
+        run.read_core(|core| self.push_page(core, first)).is_some()
     }
 
     fn push_page(&self, core: &Core, first: u32) {

@@ -433,7 +433,7 @@ impl Worker {
     }
 
     fn read<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
-        self.driver.upgrade()?.read(read)
+        self.driver.upgrade()?.read_core(read)
     }
 
     fn apply_all(&self, records: &[SyncableState]) {

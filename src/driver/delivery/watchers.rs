@@ -189,7 +189,7 @@ impl StateStream {
             run.give_way();
         }
         // Under one lock of the core, so that no change falls between the queue and the page.
-        let read = driver.read(|core| {
+        let read = driver.read_core(|core| {
             let earlier = lock(&self.queue).take_all();
             (earlier, self.page_at(core, first))
         });
@@ -197,7 +197,7 @@ impl StateStream {
         let mut earlier = earlier.peekable();
         while earlier.peek().is_some() {
             let mut slice: Vec<_> = earlier.by_ref().take(PAGE as usize).collect();
-            driver.read(|core| slice.retain(|news| !is_covered(core, news, first)));
+            driver.read_core(|core| slice.retain(|news| !is_covered(core, news, first)));
             self.ready.extend(slice);
         }
         let put = |(new, epoch)| TableInput::Record(StateChange::Put { new, old: None }, epoch);

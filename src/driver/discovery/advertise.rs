@@ -196,7 +196,7 @@ impl Running {
         peers.extend(newcomer);
         if is_loopback(self.advertised().ip()) {
             // A peer on this host passes the loopback on to members that have no connection to this node.
-            let members = self.read(Protocol::peer_addresses).unwrap_or_default().into_iter();
+            let members = self.read_core(Protocol::peer_addresses).unwrap_or_default().into_iter();
             peers.extend(members.filter(|member| is_routable(member.ip())).take(ROUTES_MAX));
         }
         let mut all = lock(&self.address_hints.seeds).clone();
@@ -266,10 +266,10 @@ impl Running {
             // A member that started after the dial was simply down.
             member.epoch < wall_ms(began) && member.last_probe.is_some_and(was_reached)
         };
-        let member = self.read(|protocol| protocol.node(peer)).flatten().filter(lived);
+        let member = self.read_core(|protocol| protocol.node(peer)).flatten().filter(lived);
         let Some(NodeInfo { address, zone, reached_through: Some(through), .. }) = member else { return };
         let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else { return };
-        if self.read(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
+        if self.read_core(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
             let zone = zone.unwrap_or_default();
             tracing::warn!(
                 target: "phalanx::driver::advertise",
@@ -281,7 +281,7 @@ impl Running {
             );
         } else {
             let current = self.advertised();
-            let seen = self.read(Protocol::seen_elsewhere).flatten().unwrap_or(current);
+            let seen = self.read_core(Protocol::seen_elsewhere).flatten().unwrap_or(current);
             tracing::warn!(
                 target: "phalanx::driver::advertise",
                 %peer,

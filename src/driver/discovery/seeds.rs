@@ -177,7 +177,7 @@ pub(in crate::driver) async fn contact(
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
             && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
         let is_given_up =
-            is_overdue && alive.read(Protocol::peer_addresses).is_some_and(|live| !live.is_empty());
+            is_overdue && alive.read_core(Protocol::peer_addresses).is_some_and(|live| !live.is_empty());
         let answer = if is_overdue { Answer::NobodyElse } else { outcome.answer(&seed) };
         alive.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(alive);
@@ -270,7 +270,7 @@ async fn try_seed(
     dialler: &mut SeedDialler,
     patience: Duration,
 ) -> SeedOutcome {
-    let is_synced = run.read(Protocol::is_synced) == Some(true);
+    let is_synced = run.read_core(Protocol::is_synced) == Some(true);
     let extent = if is_synced { LookupExtent::Sample } else { LookupExtent::All };
     let found = match seed.resolve(extent, &mut dialler.log).await {
         Ok(found) => found,

@@ -56,7 +56,7 @@ impl Running {
     /// Waits for the first claim to be signed. No peer admits a node without one.
     pub(in crate::driver) async fn first_claim(&self) -> Result<(), Error> {
         let mut progress = self.waiting();
-        let is_pending = || self.read(Protocol::has_signed_claim) == Some(false);
+        let is_pending = || self.read_core(Protocol::has_signed_claim) == Some(false);
         let (_held, hold) = mpsc::sync_channel::<()>(0);
         if is_pending() && core_clock::paused().is_some() {
             // A blocking task keeps paused time from advancing while the key's thread works.

@@ -30,7 +30,7 @@ impl Running {
             let report_page = || {
                 let run = run.upgrade()?;
                 let driver = run.driver()?;
-                run.read(|core| driver.report_vanished_page(core, peers))
+                run.read_core(|core| driver.report_vanished_page(core, peers))
             };
             while must_compare && report_page() == Some(true) {
                 tokio::task::yield_now().await;

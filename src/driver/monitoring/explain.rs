@@ -16,7 +16,7 @@ const HISTORY_MAX: usize = 4_096;
 impl Running {
     pub(in crate::driver) fn explain(&self, node: &NodeId) -> Option<Explanation> {
         let (info, member) =
-            self.read(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
+            self.read_core(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
         let link = self.transport().and_then(|transport| transport.link(node));
         let end = lock(&self.history).get(node).cloned().unwrap_or_default();
         let connection = link.map(|link| ConnectionInfo {

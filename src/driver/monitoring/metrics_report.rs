@@ -77,7 +77,7 @@ impl Driver {
     pub(crate) fn report_metrics(&self) {
         // Lock first, so that the later of two reports cannot carry older numbers.
         let mut reported = lock(&self.reported);
-        let levels = self.read(|protocol| Levels {
+        let levels = self.read_core(|protocol| Levels {
             sizes: protocol.as_store().sizes(),
             unspread_bytes: protocol.unspread_bytes(),
             is_isolated: matches!(protocol.view(), ClusterView::Isolated(_)),

@@ -8,7 +8,7 @@ use crate::{
 
 impl Driver {
     pub(crate) fn stats(&self) -> Stats {
-        let read = self.read(|protocol| {
+        let read = self.read_core(|protocol| {
             let lost: BTreeSet<_> = protocol.lost_zones().cloned().collect();
             (protocol.nodes(), lost, protocol.counters(), protocol.seen_elsewhere())
         });

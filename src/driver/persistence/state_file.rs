@@ -192,7 +192,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     let mut out = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
     let basis = if with_records { run.basis() } else { Basis::Synced };
-    let types = if with_records { run.read(Protocol::kept_types).ok_or_else(over)? } else { vec![] };
+    let types = if with_records { run.read_core(Protocol::kept_types).ok_or_else(over)? } else { vec![] };
     for of in types {
         let mut written = Written::default();
         loop {
@@ -212,7 +212,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
         out.slice(&run.step(|protocol, now| protocol.closing_slice(now)).ok_or_else(over)?)?;
     }
     // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid file.
-    let (epoch, clock) = run.read(Protocol::epoch_and_clock).ok_or_else(over)?;
+    let (epoch, clock) = run.read_core(Protocol::epoch_and_clock).ok_or_else(over)?;
     let seen = |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
     let peers = run.peers.all().into_iter().map(|(peer, absence)| (peer, seen(absence))).collect();
     out.finish(&StateSummary { cluster: run.cluster.clone(), epoch, clock, written_ms, peers }, basis)
@@ -261,7 +261,8 @@ impl Running {
 
     /// Remembers the current peers for the next run, and forgets those that left: they have no state to offer.
     pub(in crate::driver) fn note_peers(&self) {
-        let Some((peers, left)) = self.read(|core| (core.peer_addresses(), core.left_addresses())) else {
+        let Some((peers, left)) = self.read_core(|core| (core.peer_addresses(), core.left_addresses()))
+        else {
             return;
         };
         self.peers.remove(|peer| left.contains(peer));
@@ -269,7 +270,7 @@ impl Running {
     }
 
     fn basis(&self) -> Basis {
-        if self.read(Protocol::is_synced) == Some(true) {
+        if self.read_core(Protocol::is_synced) == Some(true) {
             Basis::Synced
         } else if self.saving.was_whole.load(SeqCst) {
             Basis::Restored
@@ -298,7 +299,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         let Some(alive) = run.upgrade() else { return };
         let Some(file) = driver.upgrade().and_then(|driver| driver.state_file()) else { return };
         alive.note_peers();
-        let Some(hashes) = alive.read(Protocol::hashes) else { return };
+        let Some(hashes) = alive.read_core(Protocol::hashes) else { return };
         wait = EVERY;
         let now = alive.clock.now();
         if is_clock_set(looked, now) {

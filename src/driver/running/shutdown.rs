@@ -24,7 +24,7 @@ impl Running {
                 "no peer acknowledged the leave; peers will detect it as a failure"
             );
         }
-        if self.read(Protocol::oldest_to_sign).flatten().is_some() {
+        if self.read_core(Protocol::oldest_to_sign).flatten().is_some() {
             tracing::warn!(
                 target: "phalanx::driver::running",
                 advice = "peers lack them; write with `broadcast_many_flushed`, or set persist-state",

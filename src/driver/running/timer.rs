@@ -49,7 +49,7 @@ pub(super) async fn run_timer(guard: RuntimeGuard) {
 impl Running {
     /// Whether the runtime has stopped running the node's tasks.
     pub(in crate::driver) fn is_stalled(&self) -> bool {
-        let due = self.read(Protocol::poll_timeout).flatten();
+        let due = self.read_core(Protocol::poll_timeout).flatten();
         due.is_some_and(|due| self.clock.now().time.since(due) > STALLED)
     }
 

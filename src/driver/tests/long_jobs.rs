@@ -25,7 +25,7 @@ fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
 }
 
 fn stored(node: &Cluster) -> u64 {
-    node.driver().read(|core| core.counters().records_held).unwrap()
+    node.driver().read_core(|core| core.counters().records_held).unwrap()
 }
 
 async fn signing(config: Config) -> Cluster {
@@ -62,7 +62,7 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
     let restarted = signing(world.config("n1", 1, &[2])).await;
     until("the joiner has the records", || stored(&restarted) == 300).await;
     for node in [peer, restarted] {
-        assert_eq!(node.driver().read(Protocol::verified_in_core), Some(0));
+        assert_eq!(node.driver().read_core(Protocol::verified_in_core), Some(0));
     }
 }
 

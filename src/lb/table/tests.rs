@@ -99,7 +99,7 @@ async fn a_drain_query_does_not_wait_for_the_core() {
     let drains = Drains::attach(&cluster).unwrap();
     let table = drains.table();
     std::thread::scope(|scope| {
-        cluster.driver().read(|_| {
+        cluster.driver().read_core(|_| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
             while table.attachment.feeding.try_lock().is_ok() {
                 std::thread::yield_now(); // until it is about to write

@@ -47,7 +47,7 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
     online.insert("alice", &()).unwrap();
     let (sender, answers) = mpsc::channel();
     std::thread::scope(|scope| {
-        let answer = node.driver().read(|_| {
+        let answer = node.driver().read_core(|_| {
             scope.spawn(|| {
                 let sizes = [routes.entries().len(), online.get("alice").len(), node.cluster_size()];
                 let has_all = routes.get("/").is_some() && node.is_alive(&node.node_id());

@@ -82,7 +82,7 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     sleep(LIMIT * 13).await;
     for node in nodes.iter() {
         let has =
-            |key| node.driver().read(|core| core.last_write(&"sessions".into(), key)).unwrap().is_some();
+            |key| node.driver().read_core(|core| core.last_write(&"sessions".into(), key)).unwrap().is_some();
         assert_eq!(keys.map(has), [false, true, true]);
     }
 }

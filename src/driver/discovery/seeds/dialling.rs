@@ -171,7 +171,7 @@ impl SeedDialler {
 
     /// The addresses at which no member is known.
     fn strangers(&self, run: &Running, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
-        let members = run.read(Protocol::peer_addresses).unwrap_or_default();
+        let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         let unmet = addresses.iter().filter(|at| !self.met.contains_key(at) && !self.own.contains(at));
         unmet.filter(|address| !members.contains(address)).copied().collect()
     }
@@ -182,7 +182,7 @@ impl SeedDialler {
         if !debug_log::is_on() || (self.needs_member && self.met.is_empty()) {
             return;
         }
-        let members = run.read(Protocol::peer_addresses).unwrap_or_default();
+        let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         for address in addresses.iter().filter(|at| members.contains(at) && !self.met.contains_key(at)) {
             self.log.skipped(*address, "a member has this address already");
         }
@@ -225,7 +225,7 @@ fn has_way(run: &Running, address: SocketAddr) -> bool {
 
 /// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours watch that one.
 fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
-    let (member, has_overlay) = run.read(|protocol| (protocol.node(node), protocol.has_overlay()))?;
+    let (member, has_overlay) = run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;
     let member = member.filter(|member| matches!(member.status, NodeStatus::Alive | NodeStatus::Suspect))?;
     let is_present = run.remote_of(node).is_some() || has_overlay && member.status == NodeStatus::Alive;
     is_present.then_some(member.epoch)

@@ -209,7 +209,7 @@ impl Issuing {
     fn seeds(&self, client: SocketAddr) -> Vec<SocketAddr> {
         let Some(run) = self.run.upgrade() else { return Vec::new() };
         run.prepare_address_for(client);
-        let members = run.read(Protocol::nodes).unwrap_or_default().into_values();
+        let members = run.read_core(Protocol::nodes).unwrap_or_default().into_values();
         let mut others: Vec<_> =
             members.filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised()).collect();
         // Those that have run longest are the likeliest to be there at the client's next start.

@@ -257,7 +257,7 @@ impl Driver {
 
     /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns them. Blocks on the disk.
     fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
-        let mut members: Vec<_> = self.read(Protocol::nodes).unwrap_or_default().into_values().collect();
+        let mut members: Vec<_> = self.read_core(Protocol::nodes).unwrap_or_default().into_values().collect();
         // To a node that is shut out, all members look dead.
         members.retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
         members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
@@ -293,7 +293,7 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     let Some(zone) = driver.identity().and_then(|identity| identity.zone().map(str::to_owned)) else {
         return;
     };
-    let mut members = driver.read(Protocol::nodes).unwrap_or_default();
+    let mut members = driver.read_core(Protocol::nodes).unwrap_or_default();
     members.remove(&driver.node_id);
     let zones: BTreeSet<_> = members.into_values().filter_map(|member| member.zone).collect();
     if !zones.is_empty() && !zones.contains(&zone) {

@@ -79,7 +79,7 @@ impl AwaitedHosts {
         let mut overdue = Vec::new();
         let hosts = lock(&self.0).clone();
         for (node, host) in hosts {
-            let member = run.read(|protocol| protocol.node(&node)).flatten();
+            let member = run.read_core(|protocol| protocol.node(&node)).flatten();
             let has_joined = member
                 .is_some_and(|it| it.status == NodeStatus::Alive || it.epoch >= wall_ms(host.since_wall));
             let waited = host.since.elapsed();
@@ -147,7 +147,7 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
 /// Writes or removes the record, unless it is up to date. A failure is repeated with the next call.
 fn publish(driver: &Driver, notice: &IssuerNotice) {
     let of = BuiltIn::IssuerNotice.state_type();
-    let record = driver.read(|protocol| protocol.get(&of, KEY)).flatten();
+    let record = driver.read_core(|protocol| protocol.get(&of, KEY)).flatten();
     let stored: IssuerNotice =
         record.and_then(|record| record.value.decode_compact().ok()).unwrap_or_default();
     if stored == *notice {
